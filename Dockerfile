@@ -32,7 +32,7 @@ RUN groupadd --gid 10001 raftd \
  && install --directory --owner raftd --group raftd --mode 0700 /data /tls
 COPY --from=build /opt/raftd /opt/raftd
 COPY conf/container.yaml /etc/raftd/raftd.yaml
-ENV PATH=/opt/raftd/bin:$PATH
+ENV PATH=/opt/raftd/bin:$PATH RAFTD_CONFIG=/etc/raftd/raftd.yaml
 # A numeric ID lets Kubernetes verify that the user is not root.
 USER 10001:10001
 WORKDIR /data
@@ -48,4 +48,3 @@ HEALTHCHECK --interval=10s --timeout=5s --start-period=10s \
 STOPSIGNAL SIGTERM
 # The same as `raftd serve`, except that it logs to standard output.
 ENTRYPOINT ["twistd", "--nodaemon", "--pidfile=", "raftd"]
-CMD ["--config", "/etc/raftd/raftd.yaml"]

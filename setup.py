@@ -16,15 +16,8 @@ setup(
             *("*.yaml", "*.cfg", "kubernetes/*.*", "monitoring/*.*", "systemd/*.*"),
             *("helm/*.*", "helm/files/*.*", "helm/templates/*.*"),
         ],
-        "raftd.docs": [
-            "*.md",
-            "*/*.md",
-            "moved.yaml",
-            "fastapi/*.py",
-            "fastapi/*.sql",
-            "fastapi/*.txt",
-        ],
-        "raftd.web": ["page/*"],
+        "raftd.docs": ["*.md", "*/*.md", "fastapi/*.py", "fastapi/*.sql", "fastapi/*.txt"],
+        "raftd.server.web": ["page/*"],
     },
     # With a [project] table, setuptools would also install the files that MANIFEST.in lists.
     include_package_data=False,

@@ -3,7 +3,8 @@
 name: raftd
 
 # On first startup, the `certificates` service creates the node and operator certificates
-# (docs/operating/security.md).
+# (docs/operating/security.md). The authority's key stays in the volume `authority`, which no node
+# mounts.
 
 x-node: &node
   image: raftd
@@ -21,9 +22,11 @@ services:
     configs: [{source: cluster, target: /etc/raftd/raftd.yaml}]
     entrypoint:
       - sh
-      - -c
-      - test -e /tls/ca.pem || raftd tls init --config /etc/raftd/raftd.yaml --directory /tls
-    volumes: ["tls:/tls"]
+      - -ec
+      - |
+        test -e /data/ca.pem || raftd tls init --config /etc/raftd/raftd.yaml --directory /data
+        cp -p /data/*.pem /data/node-*.key /data/operator.key /tls
+    volumes: ["authority:/data", "tls:/tls"]
   raftd1:
     <<: *node
     depends_on: {certificates: {condition: service_completed_successfully}}
@@ -49,4 +52,4 @@ services:
 configs:
   cluster: {file: ./compose-cluster.yaml}
 
-volumes: {data1: {}, data2: {}, data3: {}, tls: {}}
+volumes: {data1: {}, data2: {}, data3: {}, tls: {}, authority: {}}

@@ -302,9 +302,10 @@ class _Message(MessageProxy):
         return self._received_s < other._received_s
 
     def start(self) -> None:
-        if self._waiting.pop(self.job.token, None) is None or self.job.expired:
+        job = self.job
+        if self._waiting.pop(job.token, None) is None or job.expired or job.cancelled:
             self.is_withdrawn = True
-            raise SkipMessage("the worker is stopping, or the time to live has elapsed")
+            raise SkipMessage("the worker is stopping, or the job has expired or was cancelled")
         self._started_s = time.monotonic()
         self.attempt.limit_s = self._started_s + (self.job.time_limit or inf)
         self.job.start()

@@ -20,8 +20,10 @@ from sentry_sdk.utils import capture_internal_exceptions, event_from_exception
 from raftd.client import Job, internal
 from raftd.client.brokers.death_log import Failure
 from raftd.client.calls.attempts import current_attempt
+from raftd.client.core.reservations import describe_time_limit
 from raftd.work import Bury, Retry, Snooze
 from raftd.work.integrations import tracker
+from raftd.work.runners.interruption import JobInterrupted
 
 if TYPE_CHECKING:
     from sentry_sdk.types import Event, Hint
@@ -50,6 +52,7 @@ class RaftdIntegration(Integration):
     def setup_once() -> None:
         tracker.current = _Tracker()
         add_global_event_processor(_drop_duplicate)
+        add_global_event_processor(_remove_own_variables)
 
 
 def _is_enabled() -> bool:
@@ -113,8 +116,8 @@ def _find_failure(job: Job, error: BaseException | None) -> BaseException | None
     if job.cancelled or internal.find_reservation(job).lacks_room:  # no attempt has failed
         return None
     match error:
-        case asyncio.CancelledError() if job.timed_out:
-            timeout = TimeoutError(f"the time limit of {job.time_limit:g} s was exceeded")
+        case asyncio.CancelledError() | JobInterrupted() if job.timed_out:
+            timeout = TimeoutError(describe_time_limit(internal.find_reservation(job).job))
             return timeout.with_traceback(error.__traceback__)
         case Retry() | Snooze() | asyncio.CancelledError() | GeneratorExit():
             return None
@@ -139,6 +142,17 @@ def _drop_duplicate(event: Event, hint: Hint) -> Event | None:
     is_death = record.name == "raftd.work" and hasattr(record, "dead_job")
     is_task_failure = record.name in _DJANGO_LOGGERS and current_attempt.get() is not None
     return None if is_death or is_task_failure else event
+
+
+def _remove_own_variables(event: Event, hint: Hint) -> Event:
+    """Remove the variables of raftd's frames. They hold payloads that Sentry's filter overlooks."""
+    fields: Any = event
+    for kind in "exception", "threads":
+        for value in (fields.get(kind) or {}).get("values", ()):
+            for frame in (value.get("stacktrace") or {}).get("frames", ()):
+                if (frame.get("module") or "").startswith("raftd."):
+                    frame.pop("vars", None)
+    return event
 
 
 # -- the differences between versions 2 and 3 of the SDK ------------------------------------------

@@ -171,9 +171,9 @@ class _Attempt(TaskAttempt):
         self._is_report_due = False  # whether the job was deleted before the task had ended
 
     def start(self) -> None:
-        """Make this the attempt of the current asyncio task. Cancel it if the job has expired."""
+        """Make this the attempt of the current asyncio task, or cancel that task."""
         if self._runner is None and (runner := asyncio.current_task()) is not None:
-            if self._job.expired:
+            if self._job.expired or self._job.cancelled:
                 _finish_later(self._job.release(wait=False))
                 raise asyncio.CancelledError
             self._runner, self._started_s = runner, monotonic()

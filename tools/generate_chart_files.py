@@ -12,8 +12,8 @@ import subprocess
 import msgspec
 import yaml
 
-from raftd.wire.policy_document import PolicyDocument
-from raftd.wire.tube_names import TubeName
+from raftd.protocol.wire.policy_document import PolicyDocument
+from raftd.protocol.wire.tube_names import TubeName
 from tests.support.paths import ROOT
 
 CHART = ROOT / "conf/helm"
@@ -55,7 +55,10 @@ def _simplify(schema, definitions):
     if options := [_simplify(each, definitions) for each in result.pop("anyOf", ())]:
         for option in options:
             result |= option
-        result["type"] = [option["type"] for option in options]
+        if "enum" in result:
+            result = {"enum": [*result["enum"], None]}
+        else:
+            result["type"] = [option["type"] for option in options]
     if "properties" in result:
         fields = result["properties"].items()
         result["properties"] = {name: _simplify(field, definitions) for name, field in fields}

@@ -28,17 +28,17 @@ from kombu.exceptions import OperationalError
 
 from raftd.celery import configure
 from raftd.cli.security.roles import find_default_tubes, find_grants
-from raftd.client.admin_connection import AdminConnection
-from raftd.client.credentials import CredentialFiles
 from raftd.lab.bench.servers.processes import ProcessGroup, cpu_time_s
 from raftd.lab.bench.servers.rabbitmq import RabbitmqServer
 from raftd.lab.bench.servers.raftd import RaftdServer
 from raftd.lab.bench.servers.slow_disk import delay_syncs
 from raftd.lab.secure_cluster import CLIENT_USER, SecureCluster
-from raftd.schema import users
-from raftd.schema.replies import AccessChanged
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.connection.credentials import CredentialFiles
+from raftd.protocol.schema import users
+from raftd.protocol.schema.replies import AccessChanged
+from raftd.protocol.wire.client import ChangeAccessRequest
 from raftd.testing.local_cluster import free_ports, wait_for
-from raftd.wire.client import ChangeAccessRequest
 
 TASKS, ROUNDS, DELAYED, DELAY_S, WAIT_S = 1_000, 3, 100, 2, 240
 RESULT_ROUNDS, MEMBERS, PROCESSES = 5, 500, 8

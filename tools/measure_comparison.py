@@ -23,7 +23,7 @@ import msgspec
 from rich.console import Console
 
 import raftd
-from raftd.errors import LocalError
+from raftd.common.errors import LocalError
 from raftd.lab.bench import failover, host, report
 from raftd.lab.bench.measurement import LoadOptions
 from raftd.lab.bench.rounds import Row

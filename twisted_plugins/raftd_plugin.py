@@ -3,5 +3,8 @@
 from twisted.application.service import ServiceMaker
 
 raftd = ServiceMaker(
-    "raftd", "raftd.tap", "A replicated job queue that speaks the beanstalkd protocol.", "raftd"
+    "raftd",
+    "raftd.server.tap",
+    "A replicated job queue that speaks the beanstalkd protocol.",
+    "raftd",
 )

@@ -30,8 +30,9 @@ users: []
 #   mail: {max_attempts: 5, dead_letter: mail.dead}
 policies: {}
 # Which users, grants, quotas and policies an upgrade removes. With `applied`, those that have left
-# these values. With true, all that are not in these values, even those of applications.
-prune: false
+# these values. With true, all that are not in these values, even those of applications. With
+# false, none.
+prune: applied
 
 # Further settings of the nodes (`raftd docs settings`), such as max_job_size.
 config: {}

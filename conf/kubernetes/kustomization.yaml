@@ -12,4 +12,4 @@ configMapGenerator:
 images:
   - name: raftd
     newName: localhost/raftd  # replace with the image that you have pushed
-    newTag: 0.8.0
+    newTag: 0.9.0

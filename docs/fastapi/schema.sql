@@ -18,5 +18,6 @@ CREATE TABLE outbox (
     key uuid PRIMARY KEY,
     tube text NOT NULL,
     body bytea NOT NULL,
+    traits bytea NOT NULL DEFAULT '',
     created timestamptz NOT NULL DEFAULT now()
 );

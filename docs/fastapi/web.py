@@ -1,7 +1,7 @@
 """The web application of the shop. It has no authentication."""
 
 from decimal import Decimal
-from typing import Annotated
+from typing import Annotated, TypeVar
 from uuid import UUID
 
 from asyncpg import CheckViolationError, UniqueViolationError
@@ -12,6 +12,7 @@ from shop import Order, Report, app, approval, build_report, charge, refund
 from raftd.client import NotFound, RaftdError
 from raftd.tasks import TaskStatus
 
+R = TypeVar("R")
 api = FastAPI(lifespan=app.lifespan)
 
 
@@ -20,6 +21,12 @@ async def report_queue_error(request: Request, error: RaftdError) -> JSONRespons
     if isinstance(error, NotFound):
         return JSONResponse({"detail": "no such job"}, 404)
     return JSONResponse({"detail": f"the queue is unavailable: {type(error).__name__}"}, 503)
+
+
+def require_result(status: TaskStatus[R]) -> TaskStatus[R]:
+    if status.result_gone:
+        raise HTTPException(410, status.error)
+    return status
 
 
 @api.post("/orders", status_code=201)
@@ -46,7 +53,7 @@ async def request_report(days: Annotated[int, Query(ge=1, le=10_000)]) -> int:
 @api.get("/reports/{id}")
 async def show_report(id: int) -> TaskStatus[Report]:
     """Return the progress, and finally the result."""
-    return await build_report.job(id).status()
+    return require_result(await build_report.job(id).status())
 
 
 @api.post("/refunds", status_code=202)
@@ -62,4 +69,4 @@ async def decide_refund(id: int, is_approved: bool = True) -> None:
 
 @api.get("/refunds/{id}")
 async def show_refund(id: int) -> TaskStatus[Decimal]:
-    return await refund.job(id).status()
+    return require_result(await refund.job(id).status())

@@ -44,13 +44,12 @@ def prepare_tasks(app: Sphinx) -> None:
 
 
 def skip_member(app: Sphinx, kind: str, name: str, member: Any, *details: object) -> bool | None:
-    """Omit former names, conversions from wire formats, and the methods of other packages."""
+    """Omit conversions from wire formats, and the methods of other packages."""
     function = getattr(member, "fget", member)
     if not inspect.isroutine(function):
         return None
     is_own = (getattr(function, "__module__", None) or "").startswith("raftd.")
-    is_alias = getattr(function, "__name__", None) != name
-    return True if is_alias or not is_own or name.startswith("from_") else None
+    return True if not is_own or name.startswith("from_") else None
 
 
 def edit_docstring(

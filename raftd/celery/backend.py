@@ -40,7 +40,7 @@ from raftd.client.brokers.result_store import ResultStore
 from raftd.client.brokers.support import celery_worker_created, check_ttl, shared_client
 from raftd.client.calls.attempts import TaskAttempt, current_attempt, name_action
 from raftd.client.errors import CONNECTION_ERRORS, NO_ROOM_ERRORS, describe_error
-from raftd.client.url_parameters import without_secrets
+from raftd.protocol.connection.url_parameters import without_secrets
 
 log = logging.getLogger("raftd.celery")
 
@@ -229,7 +229,7 @@ class RaftdBackend(KeyValueStoreBackend):
         """Store a state unless the task has succeeded. A first success needs no read.
 
         The progress that a running task reports itself (`is_own`) cannot race with its success, so
-        it overwrites the state, which is a single request at each feature level.
+        it overwrites the state, which is a single request.
         """
         value, state = ensure_bytes(self.encode(meta)), meta["status"]
         key, ttl_s = self._to_key(task_id), self._find_ttl_s(state)

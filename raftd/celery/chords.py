@@ -71,7 +71,7 @@ class ChordCompletion(NamedTuple):
 
 
 def _to_store_name(namespace: str, part: str) -> str:
-    if namespace == DEFAULT_NAMESPACE:  # workers of version 0.3 must find the same tube
+    if namespace == DEFAULT_NAMESPACE:  # stored results of this namespace are in this tube
         return f"{namespace};{part}"
     return to_nested_name(namespace, part)
 

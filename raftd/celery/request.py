@@ -56,7 +56,8 @@ class JobRequest(Request):
         """Pass the task to the pool. An error, such as from pickling, stops the worker."""
         self.raftd.pool = pool
         try:
-            if isinstance(pool, prefork.TaskPool) and self.raftd.has_expired and not self.revoked():
+            is_withdrawn = isinstance(pool, prefork.TaskPool) and self.raftd.is_withdrawn
+            if is_withdrawn and not self.revoked():
                 self._release()
                 raise TaskRevokedError(self.id)
             return super().execute_using_pool(pool, **options)
@@ -68,7 +69,7 @@ class JobRequest(Request):
         """Handle the start of a task. Except with `prefork`, an exception prevents the start."""
         state = self.raftd
         try:
-            if not isinstance(state.pool, prefork.TaskPool) and state.has_expired:
+            if not isinstance(state.pool, prefork.TaskPool) and state.is_withdrawn:
                 self._release()
                 if state.pool and state.pool.is_green:  # a greenlet would log any other exception
                     # greenlet is optional, and has no type annotations.
@@ -170,7 +171,7 @@ class JobRequest(Request):
         self.raftd.settle()
 
     def _release(self) -> None:
-        """Skip a task whose time to live has elapsed, so that its tube's `on_expire` applies."""
+        """Skip a withdrawn task. The cluster then ends its job as expired or cancelled."""
         self.raftd.verdict = Verdict("release")
         self.acknowledge()
         task_ready(self)

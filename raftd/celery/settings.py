@@ -9,18 +9,19 @@ from __future__ import annotations
 import logging
 import os
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from functools import partial
 from weakref import WeakKeyDictionary
 
-from celery import Celery, signals
+from celery import Celery, Task, signals
+from celery.app.annotations import resolve_all
 from celery.app.defaults import _TO_OLD_KEY, DEFAULTS
 from celery.app.utils import Settings
 from celery.exceptions import ImproperlyConfigured
 from celery.worker import WorkController
 
-from raftd.client.url import parse_addresses, url_or_default
-from raftd.client.url_parameters import SCHEME, SECURE_SCHEME, parse_parameters
+from raftd.protocol.connection.url import parse_addresses, url_or_default
+from raftd.protocol.connection.url_parameters import SCHEME, SECURE_SCHEME, parse_parameters
 
 log = logging.getLogger("raftd.celery")
 
@@ -29,11 +30,8 @@ log = logging.getLogger("raftd.celery")
 NAMESPACE_SETTING = "raftd_namespace"
 #: A namespace is part of a tube name. With a semicolon, it could match the grants of another one.
 _NAMESPACE = re.compile(r"[A-Za-z0-9_.-]{1,100}")
-_RECOMMENDED = {
-    "task_acks_late": True,
-    "task_reject_on_worker_lost": True,
-    "worker_prefetch_multiplier": 1,
-}
+#: The settings without which a killed task is lost. A worker applies them even without `configure`.
+_ACKNOWLEDGEMENTS = {"task_acks_late": True, "task_reject_on_worker_lost": True}
 #: The settings that contain the namespace, and the text that follows it.
 _SUFFIXES = {
     **dict.fromkeys(("task_default_queue", "control_exchange", NAMESPACE_SETTING), ""),
@@ -109,7 +107,6 @@ class _Defaults(dict[str, object]):
 def _apply(app: Celery) -> dict[str, str]:
     """Load the configuration, and replace its defaults. Return the key of each setting."""
     conf, (url, namespace) = app.conf.finalize(), _arguments[app]
-    conf.maps[-1] = conf.defaults[-1] = defaults = _Defaults(conf.maps[-1])
 
     def find_url() -> str:
         return url_or_default(url or _find_broker(conf))
@@ -119,16 +116,23 @@ def _apply(app: Celery) -> dict[str, str]:
         return name + _SUFFIXES[setting] if name else DEFAULTS.get(setting)
 
     settings = {
-        **_RECOMMENDED,
+        **_ACKNOWLEDGEMENTS,
+        "worker_prefetch_multiplier": 1,
         "broker_url": url_or_default(url),
         "result_backend": partial(find_url),
         **{setting: partial(find_name, setting) for setting in _SUFFIXES},
     }
+    if isinstance(options := conf.broker_transport_options, dict):
+        options.setdefault("queue_order_strategy", "round_robin")
+    return _replace_defaults(conf, settings)
+
+
+def _replace_defaults(conf: Settings, settings: Mapping[str, object]) -> dict[str, str]:
+    """Return the key of each setting."""
+    conf.maps[-1] = conf.defaults[-1] = defaults = _Defaults(conf.maps[-1])
     # If the application uses the names of Celery 3, so do the defaults.
     keys = {name: name if name in defaults else _TO_OLD_KEY.get(name, name) for name in settings}
     defaults.update({keys[name]: value for name, value in settings.items()})
-    if isinstance(options := conf.broker_transport_options, dict):
-        options.setdefault("queue_order_strategy", "round_robin")
     return keys
 
 
@@ -148,6 +152,28 @@ def _worker_created(sender: WorkController, **_: object) -> None:
 signals.worker_init.connect(_worker_created)
 
 
+def apply_late_acknowledgements(app: Celery) -> None:
+    """Make a starting worker keep a killed task, unless the application has chosen otherwise."""
+    keys = _replace_defaults(app.conf.finalize(), _ACKNOWLEDGEMENTS)
+    app.conf.update({key: app.conf[name] for name, key in keys.items()})  # for spawned processes
+    for name in keys:
+        attribute = name.removeprefix("task_")
+        for task in app.tasks.values():
+            if _is_copied_from_settings(task, attribute):
+                setattr(type(task), attribute, app.conf[name])
+
+
+def _is_copied_from_settings(task: Task, attribute: str) -> bool:
+    """Return whether an attribute of a task has its value from the settings, not from an option.
+
+    Celery has bound the tasks before it loads the transport. `Task.bind` marks a class with
+    `__bound__`, and then adds the attributes that the class lacks, so their order tells them apart.
+    """
+    names = next(list(vars(kind)) for kind in type(task).__mro__ if attribute in vars(kind))
+    is_annotated = any(attribute in each for each in resolve_all(task.app.annotations, task))
+    return "__bound__" in names[: names.index(attribute)] and not is_annotated
+
+
 def warn_of_unsafe_settings(app: Celery, has_processes: bool) -> None:
     """Log one warning if a worker can lose tasks. `has_processes` is true for the prefork pool."""
     tasks = {name: task for name, task in app.tasks.items() if not name.startswith("celery.")}
@@ -165,28 +191,10 @@ def warn_of_unsafe_settings(app: Celery, has_processes: bool) -> None:
         causes.append("worker_deduplicate_successful_tasks can skip the callback of a chord")
     if causes:
         log.warning(
-            "this worker can lose tasks if one of its processes is killed: %s. %s (see "
-            "`raftd docs celery`)",
+            "this worker can lose tasks if one of its processes is killed: %s. Remove your own "
+            "values of these settings (see `raftd docs celery`)",
             "; ".join(causes),
-            _describe_remedy(app),
         )
-
-
-def _describe_remedy(app: Celery) -> str:
-    """Return the way to safe settings that keeps the application's queues and results."""
-    if app in _arguments:
-        return "Remove your own values of these settings"
-    # Without a namespace, each name keeps its value, whether that is the default or not.
-    call = 'raftd.celery.configure(app, namespace="")'
-    if not app.conf.result_backend:  # the user may lack the rights to store results
-        call += ', set result_backend to "disabled"'
-    remedy = f"Call {call}, and remove your own values of these settings"
-    if "queue_order_strategy" not in (app.conf.broker_transport_options or {}):
-        remedy += (
-            ". To keep serving several queues in their listed order, also set the transport option "
-            'queue_order_strategy to "priority"'
-        )
-    return remedy
 
 
 def warn_of_overriding_variables(app: Celery) -> None:

@@ -69,9 +69,9 @@ class Settlement:
         request.on_reject = partial(self._record, self._channel.basic_reject, request.on_reject)
 
     @property
-    def has_expired(self) -> bool:
-        """Whether the job's time to live has elapsed, for example while it was prefetched."""
-        return self.job is not None and self.job.expired
+    def is_withdrawn(self) -> bool:
+        """Whether the job has expired or was cancelled, for example while it was prefetched."""
+        return self.job is not None and (self.job.expired or self.job.cancelled)
 
     def _record(self, send: Callable[..., None], notify: Callable[..., None], *args: Any) -> None:
         """Record a wish. Celery passes a logger, a list of errors and, to reject, `requeue`."""

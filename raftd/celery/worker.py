@@ -26,6 +26,7 @@ from raftd.celery import early_jobs
 from raftd.celery.pools import correct_pool, find_size
 from raftd.celery.request import extend_request
 from raftd.celery.settings import (
+    apply_late_acknowledgements,
     warn_of_overriding_variables,
     warn_of_unsafe_settings,
     warn_of_unused_default_queue,
@@ -79,6 +80,8 @@ def _worker_created(sender: WorkController, **_: object) -> None:
     from raftd.celery.remote_control import extend_remote_control  # only workers need its imports
 
     attrgetter(*_REQUEST_NAMES)(Request)
+    if _is_raftd(sender.app.connection_for_read().get_transport_cls()):
+        apply_late_acknowledgements(sender.app)
     extend_remote_control()
     early_jobs.open_sockets()
     celery_worker_created.set()

@@ -10,7 +10,7 @@ of the queue and no stored formats. The packages group the commands by topic:
 - `backups`: backup and restore
 - `offline`: inspection and repair of a data directory
 - `testing`: benchmarks, the simulator, fault tests and the demo
-- `support`: shared options, argument types, output and suggestions, but no commands
+- `support`: shared options, argument types and output, but no commands
 
 `docs.py` shows the manual, and `example.py` the example files.
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from functools import cache
 from pathlib import Path
-from typing import cast
 
 import click
 
@@ -15,8 +14,6 @@ import raftd
 _HEADING = re.compile(r"^```.*?^```|^(#+) ([^\n]+)", re.MULTILINE | re.DOTALL)
 #: A row of the index's table: the group, if the row starts one, and the name of the page.
 _INDEX_ROW = re.compile(r"^\| (?:\*\*(.+?)\*\* )?\| \[([a-z-]+)\]", re.MULTILINE)
-#: The current names of the pages that released versions know by another name.
-_RENAMED_PAGES = {"node": "nodejs", "node-api": "nodejs-api", "queues": "policies"}
 
 
 def find_shipped_directory(name: str) -> Path:
@@ -30,15 +27,6 @@ def find_pages() -> dict[str, Path]:
     """Return the files of the manual by page name."""
     paths = find_shipped_directory("docs").rglob("*.md")
     return {path.stem: path for path in sorted(paths, key=lambda path: path.stem)}
-
-
-@cache
-def read_moved() -> dict[str, dict[str, str]]:
-    """Return the current place of each former section, by page and anchor."""
-    import yaml
-
-    path = find_shipped_directory("docs") / "moved.yaml"
-    return cast(dict[str, dict[str, str]], yaml.safe_load(path.read_bytes()))
 
 
 def make_anchor(title: str) -> str:
@@ -60,21 +48,16 @@ def split_sections(text: str) -> dict[str, str]:
 def read_section(page: str, name: str = "") -> str:
     """Return the section with this name, or else the first whose name starts with it.
 
-    The name can also be that of a former section. Without a name, return the page. Raises
-    UsageError.
+    Without a name, return the page. Raises UsageError.
     """
     text = find_pages()[page].read_text(encoding="utf-8")
     if not name:
         return text
-    sections, moved, anchor = split_sections(text), read_moved().get(page, {}), make_anchor(name)
-    for candidate in (anchor, *sections, *moved):
+    sections, anchor = split_sections(text), make_anchor(name)
+    for candidate in (anchor, *sections):
         if candidate.startswith(anchor) and candidate in sections:
             return sections[candidate]
-        if candidate.startswith(anchor) and candidate in moved:
-            return read_section(*moved[candidate].split("#"))
-    pages = sorted({target.partition("#")[0] for target in moved.values()} - {page})
-    related = f"; related pages: {', '.join(pages)}" if pages else ""
-    raise click.UsageError(f"no section {name!r}; available: {', '.join(sections)}{related}")
+    raise click.UsageError(f"no section {name!r}; available: {', '.join(sections)}")
 
 
 def list_pages() -> str:
@@ -102,7 +85,7 @@ def docs(page: str | None, section: tuple[str, ...]) -> None:
         click.echo(list_pages())
         return
     target, _, anchor = page.partition("#")
-    name = _RENAMED_PAGES.get(Path(target).stem, Path(target).stem)
+    name = Path(target).stem
     if name not in pages:
         raise click.UsageError(f"no page {target!r}; available: {', '.join(pages)}")
     click.echo_via_pager(read_section(name, " ".join(section) or anchor).rstrip())

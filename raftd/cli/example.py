@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from raftd.cli.docs import find_shipped_directory
-from raftd.errors import CommandRefused
+from raftd.common.errors import CommandRefused
 
 #: The patterns of the files in each directory. In a checkout, other files can be private keys.
 _PATTERNS = {

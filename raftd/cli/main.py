@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from copy import copy
 
 import click
 
@@ -56,8 +55,8 @@ from raftd.cli.testing.demo import demo
 from raftd.cli.testing.sim import sim
 from raftd.common import exit_signals
 from raftd.common.diagnostics import handle_errors
-from raftd.errors import CommandRefused, describe_linux_requirement
-from raftd.system import IS_LINUX
+from raftd.common.errors import CommandRefused, describe_linux_requirement
+from raftd.common.system import IS_LINUX
 
 #: All commands by purpose, in the order of `raftd --help` and of the reference.
 SECTIONS: dict[str, list[click.Command]] = {
@@ -79,8 +78,6 @@ SECTIONS: dict[str, list[click.Command]] = {
     "Control access": [tls, init, user, token, grant, revoke, audit],
     "Try and test raftd": [example, demo, bench, chaos, sim],
 }
-#: The key of the command line in `Context.meta`.
-_ARGUMENTS = "raftd.arguments"
 #: Commands whose code in `raftd/lab` uses the interfaces of Linux.
 _LINUX_COMMANDS = ("bench", "chaos")
 #: Commands that need the file locks or signals of Unix.
@@ -98,25 +95,9 @@ class _Main(click.Group):
                     [(f"{item.name:{width}}", item.get_short_help_str(80)) for item in commands]
                 )
 
-    def parse_args(self, context: click.Context, arguments: list[str]) -> list[str]:
-        context.meta[_ARGUMENTS] = tuple(arguments)
-        return super().parse_args(context, arguments)
-
     def invoke(self, context: click.Context) -> object:
-        try:
-            with handle_errors():
-                return super().invoke(context)
-        except click.UsageError as error:
-            from raftd.cli.support.suggestions import suggest_commands
-
-            if not (names := suggest_commands(self, context.meta[_ARGUMENTS])):
-                raise
-            # For other errors, `format_message` would add the suggestions of click.
-            text = (
-                error.format_message() if isinstance(error, click.BadParameter) else error.message
-            )
-            choices = " or ".join(f"`raftd {name}`" for name in names)
-            raise click.UsageError(f"{text}\nDid you mean {choices}?", error.ctx) from None
+        with handle_errors():
+            return super().invoke(context)
 
 
 @click.group(
@@ -136,13 +117,6 @@ def main(context: click.Context) -> None:
         exit_signals.exit_on_signals()
 
 
-def _add_alias(name: str, command: click.Command) -> None:
-    """Register a command's former name as an alias that is hidden from `raftd --help`."""
-    alias = copy(command)
-    alias.name, alias.hidden = name, True
-    main.add_command(alias)
-
-
 def _disable(command: click.Command, path: str, names: tuple[str, ...]) -> None:
     """Make the commands `names` and their subcommands fail with a message. --help still works."""
 
@@ -158,5 +132,3 @@ def _disable(command: click.Command, path: str, names: tuple[str, ...]) -> None:
 
 if not IS_LINUX:
     _disable(main, "", _LINUX_COMMANDS + (_UNIX_COMMANDS if sys.platform == "win32" else ()))
-_add_alias("transfer", leader.commands["transfer"])
-_add_alias("scale", bench.commands["capacity"])

@@ -18,9 +18,9 @@ Read the files in this order:
 1. `asynchronous.py`, `calls/put_options.py`, `results.py`, `errors.py` and `verdicts.py`: the API.
    `blocking.py` and `deferred.py` are generated from the first of these.
 2. `calls/`, `core/` and `drivers/`: the three layers below the API.
-3. `url.py`, `url_parameters.py`, `credentials.py`, `tls.py` and `retry.py`: connection settings.
+3. `retry.py` and `raftd/protocol/connection/`: connection settings.
 4. `internal.py`: the only way for other packages to reach private attributes of clients and jobs.
-5. `admin_connection.py` and `brokers/`: support for the `raftd` command and for task frameworks.
+5. `brokers/`: support for task frameworks.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
         JobOptions,
         KeyedOptions,
         PutOptions,
+        SuccessorOptions,
         UniqueOptions,
         Until,
     )
@@ -65,23 +66,26 @@ if TYPE_CHECKING:
         CheckpointInfo,
         ErrorStats,
         FailedAttempt,
-        Finished,
         GroupStats,
         JobInfo,
         JobResult,
-        OnlyOne,
         ScheduleInfo,
         Stats,
         Step,
         UniquePutResult,
     )
     from raftd.client.retry import Duration, Retry
-    from raftd.schema.figures import Figures
-    from raftd.schema.operations import Action, Selection
-    from raftd.schema.replies import Children
-    from raftd.schema.search import SearchOutcome, SearchState
-    from raftd.wire.policy_document import Backoff, PolicyDocument, TubePolicy
-    from raftd.wire.schedule_document import ScheduleDocument
+    from raftd.protocol.schema.figures import Figures
+    from raftd.protocol.schema.operations import Action, Selection
+    from raftd.protocol.schema.replies import Children
+    from raftd.protocol.schema.search import SearchOutcome, SearchState
+    from raftd.protocol.wire.policy_document import (
+        Backoff,
+        DeclaredPolicy,
+        PolicyDocument,
+        TubePolicy,
+    )
+    from raftd.protocol.wire.schedule_document import ScheduleDocument
 
 #: The modules that provide the public names, except the asyncio and Twisted clients.
 _SOURCES = (
@@ -90,10 +94,10 @@ _SOURCES = (
     "client.results",
     "client.calls.put_options",
     "client.blocking",
-    "wire.policy_document",
-    "schema.replies",
-    "schema.figures",
-    "schema.search",
+    "protocol.wire.policy_document",
+    "protocol.schema.replies",
+    "protocol.schema.figures",
+    "protocol.schema.search",
 )
 __all__ = [
     "Action",
@@ -107,13 +111,13 @@ __all__ = [
     "Children",
     "Client",
     "Conflict",
+    "DeclaredPolicy",
     "DiskFull",
     "Draining",
     "Duration",
     "ErrorStats",
     "FailedAttempt",
     "Figures",
-    "Finished",
     "GroupStats",
     "Job",
     "JobInfo",
@@ -127,7 +131,6 @@ __all__ = [
     "MemoryFull",
     "NotAuthorized",
     "NotFound",
-    "OnlyOne",
     "OutcomeUnknown",
     "OverQuota",
     "ParentJob",
@@ -146,6 +149,7 @@ __all__ = [
     "Stats",
     "Step",
     "Successor",
+    "SuccessorOptions",
     "TimedOut",
     "TooLarge",
     "TubeFull",

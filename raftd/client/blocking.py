@@ -63,14 +63,14 @@ from raftd.client.results import (
 )
 from raftd.client.retry import Duration
 from raftd.client.verdicts import VERDICTS
-from raftd.errors import RaftdError
-from raftd.schema import operations as o
-from raftd.schema import replies as r
-from raftd.schema.figures import Figures
-from raftd.schema.operations import Action, QueuedState, Selection
-from raftd.schema.search import SearchOutcome, SearchState
-from raftd.wire.policy_document import PolicyDocument, TubePolicy
-from raftd.wire.schedule_document import ScheduleDocument
+from raftd.common.errors import RaftdError
+from raftd.protocol.schema import operations as o
+from raftd.protocol.schema import replies as r
+from raftd.protocol.schema.figures import Figures
+from raftd.protocol.schema.operations import Action, QueuedState, Selection
+from raftd.protocol.schema.search import SearchOutcome, SearchState
+from raftd.protocol.wire.policy_document import PolicyDocument, TubePolicy
+from raftd.protocol.wire.schedule_document import ScheduleDocument
 
 
 class Job(JobHandle["Client"]):
@@ -97,8 +97,8 @@ class Job(JobHandle["Client"]):
     ) -> list[int] | None:
         """Delete the job to mark it as finished.
 
-        `result`, or `json` encoded as JSON, is stored temporarily if the tube's policy retains
-        finished jobs. Raises TooLarge, and keeps the job, if the result is larger than a job can
+        `result`, or `json` encoded as JSON, is stored temporarily, unless `retain_s` of the tube
+        is 0. Raises TooLarge, and keeps the job, if the result is larger than a job can
         be. Raises OverQuota or TubeFull if there is no room for the result. The job then stays
         reserved, but with `wait=False`, the attempt fails.
 
@@ -112,7 +112,7 @@ class Job(JobHandle["Client"]):
         reservation.needs_successors, reservation.lacks_room = bool(put), False
         if put and (puts := workflows.to_puts(put)):
             return self._delete_and_put(puts, stored, wait)
-        delete = o.Delete(self._jobs, stored)
+        delete = o.Delete(self._jobs, stored, None, reservation.unsent)
         call: Call[list[int] | None] = job_calls.change_reserved(reservation, delete, wait)
         return self._call(call)
 
@@ -126,7 +126,7 @@ class Job(JobHandle["Client"]):
             except NO_ROOM_ERRORS as error:
                 delay_s = room.find_delay_s(error, self._client._now_s)
                 if delay_s is None or not workflows.can_wait(reservation, puts, error):
-                    reservation.lacks_room = self._client.core.postpones_steps
+                    reservation.lacks_room = True
                     raise
             except NotAuthorized as error:
                 raise NotAuthorized(f"{error}; {workflows.SUCCESSOR_ROLE}") from None
@@ -152,16 +152,16 @@ class Job(JobHandle["Client"]):
             call = children.put(self.parent, tube, body, options)
         return self._call(call)
 
-    def child_results(self) -> list[JobResult]:
-        """Return the retained results of this job's children, in id order. Raises NotFound.
+    def child_results(self, *, partial: bool = False) -> list[JobResult]:
+        """Return the results of this job's children, in id order. Raises NotFound.
 
-        A warning is logged if done children have no result, because their tube retains none."""
+        Raises ResultGone if a child has ended without success, or if its result is missing. With
+        `partial`, such children are omitted."""
         results: list[JobResult] = []
         after: int | None = 0
         while after is not None:
-            page, after = self._call(workflows.child_results(self.id, after))
+            page, after = self._call(workflows.child_results(self.id, after, partial))
             results += page
-        workflows.warn_of_missing_results(self.id, self.children, len(results))
         return results
 
     def release(
@@ -395,7 +395,7 @@ class Client(ThreadDriver):
         The job becomes ready after `delay` seconds or at the time `run_at`. `ttr` and `priority`
         default to the values in the tube's policy, or 60 seconds and 65,536. `key` is an
         idempotency key: repeating the put returns the id of the original job. A key lasts for an
-        hour, or less if memory is short.
+        hour, and for at least five minutes if memory is short.
 
         `headers` are text that accompanies the job. An attempt fails after running for
         `time_limit` seconds, which defaults to the value in the tube's policy.
@@ -489,19 +489,16 @@ class Client(ThreadDriver):
         """Let a parent job become ready when its children have ended. Raises NotFound."""
         self._call(workflows.close_parent(id))
 
-    def child_results(self, id: int) -> Iterator[JobResult]:
-        """Return the retained results of a parent's children in id order, reading in batches.
+    def child_results(self, id: int, *, partial: bool = False) -> Iterator[JobResult]:
+        """Return the results of a parent's children in id order, reading in batches.
 
-        Call this before you delete the parent. Raises NotFound. A warning is logged if done
-        children have no result, because their tube retains none."""
-        parent = self._call(job_calls.peek(id))  # more children can end between the batches
-        found = 0
+        Call this before you delete the parent. Raises NotFound. Raises ResultGone if a child has
+        ended without success, or if its result is missing. With `partial`, such children are
+        omitted."""
         after: int | None = 0
         while after is not None:
-            page, after = self._call(workflows.child_results(id, after))
-            found += len(page)
+            page, after = self._call(workflows.child_results(id, after, partial))
             yield from page
-        workflows.warn_of_missing_results(id, parent.children if parent else None, found)
 
     def send_signal(self, id: int, name: str, *, json: object = UNSET) -> bool:
         """Send the signal `name` to a job, which may wait for it now or later. Raises NotFound.
@@ -590,7 +587,6 @@ class Client(ThreadDriver):
             self._unsubscribe(subscription)
             raise
 
-    @arguments.accepts_job
     def delete(
         self,
         id: int,
@@ -602,14 +598,13 @@ class Client(ThreadDriver):
     ) -> list[int] | None:
         """Delete a job that is not reserved, or the job that was reserved with `token`.
 
-        The `result` or `json` of a reserved job is stored if its tube retains finished jobs.
+        The `result` or `json` of a reserved job is stored unless `retain_s` of its tube is 0.
         If no job matches, raises NotFound, or LostReservation if `token` was given.
 
         With a token, `put` creates successors atomically, and their ids are returned."""
         (job,), stored = arguments.job(id, token), arguments.result(result, json)
         return self._call(workflows.delete(job, put, stored))
 
-    @arguments.accepts_job
     def release(
         self, id: int, token: int, delay: Duration = 0, priority: int | None = None
     ) -> None:
@@ -617,7 +612,6 @@ class Client(ThreadDriver):
         operation = job_calls.release(arguments.job(id, token), delay, priority)
         self._call(job_calls.change(operation))
 
-    @arguments.accepts_job
     def bury(self, id: int, token: int, error: str = "", priority: int | None = None) -> None:
         """Bury the job that was reserved with this token. Raises LostReservation."""
         operation = o.Bury(
@@ -658,13 +652,11 @@ class Client(ThreadDriver):
         Without a `state`, kick buried jobs, or delayed jobs if no job is buried."""
         return self._call(tube_calls.kick(tube, count, state))
 
-    @arguments.accepts_job
     def kick_job(self, id: int) -> None:
         """Make a buried or delayed job ready. Raises NotFound."""
         operation = o.KickJobs([arguments.whole_number("id", id)])
         self._call(job_calls.change(operation, "is not buried or delayed, or does not exist"))
 
-    @arguments.accepts_job
     def peek(
         self, id: int | None = None, *, tube: str = "", unique: Key | None = None
     ) -> JobInfo | None:
@@ -683,16 +675,18 @@ class Client(ThreadDriver):
         If no job has the key now and the tube has a `history`, return the newest that had it."""
         return self._call(job_calls.peek_unique(tube, key, includes_history=True))
 
-    @arguments.accepts_job
     def result(self, id: int) -> JobResult | None:
-        """Return the result of a finished job, or None if the tube has not retained it."""
+        """Return the result of a job, without waiting. Raises ResultGone if it is missing.
+
+        Return None if the job is unknown or not done. If it has returned nothing, return None
+        unless its tube has `retain_s`."""
         return self._call(job_calls.result(id))
 
     def wait(self, id: int, timeout: Duration | None = None) -> JobResult:
         """Wait until a job has ended, and return its outcome and result.
 
         Raises TimedOut after `timeout` seconds, and NotFound if the job is unknown. The wait
-        continues during a failover."""
+        continues during a failover. If the result is missing, only reading it raises ResultGone."""
         return self._call(job_calls.wait(id, timeout))
 
     def find(
@@ -822,7 +816,6 @@ class Client(ThreadDriver):
         *,
         error: str = "",
         source_tube: str = "",
-        origin: str = "",
         older: Duration = 0,
         newer: Duration | None = None,
     ) -> tuple[int, Selection]:
@@ -831,8 +824,8 @@ class Client(ThreadDriver):
         A job is counted only if its last error contains `error`, it came from `source_tube`, and it
         has been dead or buried for at least `older` and at most `newer` seconds. Return the count
         and a selection to pass to `replay`. The selection excludes jobs that are dead-lettered or
-        buried later. `origin` is the former name of `source_tube`."""
-        selection = tube_calls.select_dead(tube, error, source_tube or origin)
+        buried later."""
+        selection = tube_calls.select_dead(tube, error, source_tube)
         part = self._call(tube_calls.count_dead(selection, older, newer, 0))
         count = part.count
         while not part.is_done:
@@ -840,7 +833,6 @@ class Client(ThreadDriver):
             count += part.count
         return count, part.which
 
-    @arguments.accepts_which
     def replay(
         self, selection: Selection, action: Action = "move", to: str = ""
     ) -> tuple[int, int]:
@@ -856,7 +848,6 @@ class Client(ThreadDriver):
             done, skipped, after = done + step.done, skipped + step.skipped, step.after
         return done, skipped
 
-    @arguments.accepts_which
     def replay_step(
         self, selection: Selection, action: Action = "move", to: str = "", after: int = 0
     ) -> Step:
@@ -931,6 +922,3 @@ class Client(ThreadDriver):
             raise OutcomeUnknown(
                 "the detach request was not acknowledged; the jobs may have been released"
             )
-
-    #: Former name.
-    leave = detach

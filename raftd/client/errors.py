@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import builtins
 
-from raftd.errors import RaftdError as RaftdError  # the base class of all errors
+from raftd.common.errors import RaftdError as RaftdError  # the base class of all errors
 
 
 class Unreachable(RaftdError):
@@ -32,7 +32,10 @@ class NotFound(Refused):
 
 
 class ResultGone(NotFound):
-    """The cluster has evicted the result of a framework's task, or those of a parent's children."""
+    """A result is missing, or the results of a parent's children are incomplete.
+
+    The message states the cause.
+    """
 
 
 class TooLarge(Refused):
@@ -40,10 +43,7 @@ class TooLarge(Refused):
 
 
 class TubeFull(Refused):
-    """The tube is full or, with a subclass, the memory or the disk. Try again later.
-
-    Older nodes do not distinguish memory from disk space, and cause this class itself.
-    """
+    """The tube is full or, with a subclass, the memory or the disk. Try again later."""
 
 
 class MemoryFull(TubeFull):
@@ -75,7 +75,7 @@ class Conflict(Refused):
 
 
 class KeyReused(Refused):
-    """The idempotency key was already used for a different put."""
+    """The idempotency key was used for a different put, or a successor's unique key is held."""
 
 
 class LostReservation(RaftdError):
@@ -88,14 +88,12 @@ class LostReservation(RaftdError):
 class StaleToken(LostReservation, NotFound):
     """The token does not match the job's current reservation.
 
-    This also subclasses `NotFound` for backward compatibility.
+    This is also a `NotFound`, because no job has this id and token.
     """
 
 
 #: The reason if the cluster has no room for a request of a running task.
 ALLOWANCE_USED_UP = "the allowance for running tasks is used up"
-#: A possible reason for the timeout of a handshake with a password.
-SLOW_PASSWORD_CHECK = "the node may be too busy to check the password in time (a token is faster)"
 
 
 def version_conflict(name: str, version: int) -> Conflict:

@@ -13,6 +13,7 @@ A subclass of a job can also override `_call` and `_sleep`, through which the jo
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Protocol
@@ -23,18 +24,22 @@ from raftd.client.blocking import Jobs
 from raftd.client.calls import jobs as job_calls
 from raftd.client.calls.base import Call, T, T_co
 from raftd.client.core.core import Core
-from raftd.client.core.pending_requests import Done
+from raftd.client.core.pending_requests import FLUSH, Done, ignore
 from raftd.client.core.reservations import Reservation, Subscription
 from raftd.client.drivers.base import Driver, Submissions
 from raftd.client.drivers.handles import ClientT, JobHandle
 from raftd.client.errors import RaftdError
 from raftd.client.results import JobInfo
-from raftd.client.url import HostPort
-from raftd.schema import checkpoint_names as checkpoint_names
-from raftd.schema.operations import Operation
-from raftd.schema.search import Search
-from raftd.wire import policy_document
-from raftd.wire.policy_document import advise_burst as advise_burst
+from raftd.protocol.connection.url import HostPort
+from raftd.protocol.schema import checkpoint_names as checkpoint_names
+from raftd.protocol.schema.levels import DECLARATIONS_LEVEL
+from raftd.protocol.schema.operations import Operation
+from raftd.protocol.schema.operations import ScheduleOption as ScheduleOption
+from raftd.protocol.schema.operations import UnsentResult as UnsentResult
+from raftd.protocol.schema.policy import PolicyChange as PolicyChange
+from raftd.protocol.schema.search import Search
+from raftd.protocol.wire import declarations as declarations
+from raftd.protocol.wire import policy_document as policy_document
 
 if TYPE_CHECKING:
     from raftd.client import AsyncClient, AsyncJob, Client
@@ -122,16 +127,6 @@ def is_connected(client: Driver) -> bool:
     return client.core.is_attached and not client.core.leader_watch.is_suspicious
 
 
-def find_level(client: Driver) -> int:
-    """Return the feature level that the client's node has reported when the client connected."""
-    return client.core._level
-
-
-def round_rate(client: Driver, per_s: float | None) -> float | None:
-    """Return the rate that the cluster would store, by its level when the client connected."""
-    return policy_document.round_rate(per_s, client.core._cluster_level)
-
-
 def find_name(client: Driver) -> str:
     """Return the name under which the cluster lists the client."""
     return client.core.name
@@ -141,14 +136,18 @@ def find_session_key(client: Driver) -> SessionKey:
     return client.core.token, client.core.ended_sessions
 
 
+def find_session_number(client: Driver) -> int:
+    return client.core.session_number
+
+
+def stores_declarations(client: Driver) -> bool:
+    """Return whether the cluster could store declarations when the client connected."""
+    return client.core.cluster_level >= DECLARATIONS_LEVEL
+
+
 def find_addresses(client: Driver) -> set[HostPort]:
     """Return the nodes in the client's URL, and those that the cluster has announced."""
     return client.core.nodes.addresses
-
-
-def spares_prefetched(client: Driver) -> bool:
-    """Return whether the cluster counts no failure for the prefetched jobs of a lost client."""
-    return client.core.spares_prefetched
 
 
 def run_in_core(client: Driver, step: Callable[[Core, float], object]) -> None:
@@ -164,6 +163,15 @@ def trust_main_thread(client: Client) -> None:
 def close(client: Client) -> bool:
     """Close a client, and return whether a node has confirmed the end of its session."""
     return not isinstance(client._end(keeps_jobs=False), Exception | None)
+
+
+def flush(client: Client) -> bool:
+    """Wait for the commit of all earlier calls, and return whether it has happened."""
+    with suppress(RaftdError):
+        for _ in range(2):  # the reply that ends a subscription can list further jobs to release
+            call(client, Call(FLUSH, object, ignore, is_checked=True))
+        return True
+    return False
 
 
 def has_unconfirmed_outcomes(client: Driver) -> bool:
@@ -199,6 +207,11 @@ def apply(job: ChangeableJob[T], operation: Operation, *, wait: bool) -> T:
 def call_for_job(job: AsyncJob, call: Call[T]) -> Awaitable[T]:
     """Send a call with the client of a job. In a worker, that is not an `AsyncClient`."""
     return job._call(call)
+
+
+def fail_overdue(job: JobHandle[Driver], traceback: str, done: Callable[[object], None]) -> None:
+    """Fail a job that has timed out, without waiting. See `ReservedJobs.stop_ms`."""
+    job._client._invoke(job._client.core.fail_overdue, job._reservation, traceback, done)
 
 
 def release_if_held(job: JobHandle[Driver]) -> None:

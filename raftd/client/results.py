@@ -7,9 +7,10 @@ from typing import Any, Generic, Literal, NamedTuple, TypeVar, cast
 
 import msgspec
 
-from raftd.schema import replies as r
-from raftd.wire.client import BlockReason, WaitReason
-from raftd.wire.schedule_document import ScheduleState
+from raftd.client.errors import ResultGone
+from raftd.protocol.schema import replies as r
+from raftd.protocol.wire.client import BlockReason, WaitReason
+from raftd.protocol.wire.schedule_document import ScheduleState
 
 T = TypeVar("T")
 
@@ -107,9 +108,9 @@ class JobResult(HasBody, msgspec.Struct, frozen=True):
     """The outcome of a job that has ended, and its result in `body`.
 
     `outcome` is `done`, `dead`, `cancelled`, `expired` or `removed`. `body` is empty unless the job
-    is done and its tube retains results. `attempts` is the number of failed attempts, and `error`
-    the last error of a dead job, or the reason for `result_gone`. `age` is the time since the job
-    ended; `wait` sets it to 0.
+    is done and has returned a value. If that value is missing, `body`, `text` and `json` raise
+    ResultGone. `attempts` is the number of failed attempts, and `error` the last error of a dead
+    job, or the cause of `result_gone`. `age` is the time since the job ended; `wait` sets it to 0.
     """
 
     id: int
@@ -122,14 +123,12 @@ class JobResult(HasBody, msgspec.Struct, frozen=True):
 
     @property
     def result_gone(self) -> bool:
-        """Whether the job is done, but its retained result has expired or was evicted."""
+        """Whether the job is done, but its result is missing."""
         return self.outcome == "done" and bool(self.error)
 
     @property
     def json(self) -> Any:
-        """The decoded JSON value of the result. Raises msgspec.DecodeError."""
-        if self.result_gone:
-            raise msgspec.DecodeError(f"job {self.id} is done, but has no result: {self.error}")
+        """The decoded JSON value of the result. Raises ResultGone or msgspec.DecodeError."""
         if not self.body:
             raise msgspec.DecodeError(
                 f"job {self.id} has no stored result; its outcome is {self.outcome!r}"
@@ -137,8 +136,19 @@ class JobResult(HasBody, msgspec.Struct, frozen=True):
         return msgspec.json.decode(self.body)
 
 
-#: Former name.
-Finished = JobResult
+class MissingResult(JobResult, frozen=True):
+    """The `JobResult` of a done job whose result is missing for the cause in `error`."""
+
+    @property  # type: ignore[misc]
+    def body(self) -> bytes:  # type: ignore[override]
+        raise result_gone(self.id, self.error)
+
+    def __reduce__(self) -> tuple[type[MissingResult], tuple[object, ...]]:
+        return MissingResult, (self.id, self.tube, self.attempts, self.age, b"", "done", self.error)
+
+
+def result_gone(id: int, cause: str) -> ResultGone:
+    return ResultGone(f"job {id} is done, but {cause}")
 
 
 class FailedAttempt(msgspec.Struct, frozen=True):
@@ -189,12 +199,15 @@ class JobInfo(HasBody, msgspec.Struct, frozen=True):
 
     A job from the history of its tube has the state `finished`. It has an `outcome` and
     `finished_at`, as a dead job does. If `is_body_cut` is true, `body` is only the start of the
-    body. `result` is set by `get_job` and `get_unique` while the tube retains it. `created_time`,
+    body. `result` is None unless `get_job` or `get_unique` has found it. `created_time`,
     `started_time` and `finished_time` are Unix times, or 0 if they are unknown.
 
     `checkpoints` is the number of values that the job's steps have stored. A job that waits between
     its steps is delayed, and `awaits` names the cause: `signal:NAME`, `deadline:NAME` for a sleep,
     `result:NAME` for its children, or `child:NAME` for room to put a child.
+
+    `traits` belongs to the body of a typed task; see `raftd.tasks.TaskBody`. `ttl` is the rest of
+    the job's own time to live, or None.
 
     The names that the HTTP API uses also work, as read-only aliases: `dead_reason` for `death`,
     `source_tube` for `origin`, `attempts_at_death` for `death_attempts`, and `age_s`, `delay_s`,
@@ -247,14 +260,16 @@ class JobInfo(HasBody, msgspec.Struct, frozen=True):
     result: bytes | None = None
     checkpoints: int = 0
     awaits: str = ""
+    traits: bytes = b""
+    ttl: float | None = None
 
     def __hash__(self) -> int:
         return hash((self.id, self.token))  # the default would fail on `headers`
 
     @property
-    def created_at(self) -> datetime | None:
+    def created_at(self) -> datetime:
         """The time of the put."""
-        return _to_datetime(self.created_time)
+        return datetime.fromtimestamp(self.created_time, UTC)
 
     @property
     def started_at(self) -> datetime | None:
@@ -301,7 +316,7 @@ class JobView(HasBody):
         self.ttr: float = job.ttr_ms / 1000
         #: The number of earlier failed attempts.
         self.attempts: int = job.failures
-        #: The number of reservations including this one, or 0 if the node is too old to report it.
+        #: The number of reservations including this one.
         self.reserves: int = job.reserves
         #: The headers of the put.
         self.headers: dict[str, str] = dict(job.headers)
@@ -313,16 +328,14 @@ class JobView(HasBody):
         self.parent: int = job.parent
         #: The numbers of children if the job is a parent, otherwise None.
         self.children: r.Children | None = job.children
-        #: Whether the job is dead if this attempt fails, by `max_attempts` at its delivery. It is
-        #: None until all nodes have version 0.8.0.
-        self.is_last_attempt: bool | None = job.is_last_attempt
-        self._created_ms = job.created_ms
+        #: Whether the job is dead if this attempt fails, by `max_attempts` at its delivery.
+        self.is_last_attempt: bool = bool(job.is_last_attempt)
+        self._created_ms = job.created_ms or 0
 
     @property
-    def created_at(self) -> datetime | None:
-        """The time of the put, or None until all nodes have version 0.8.0."""
-        time_ms = self._created_ms
-        return None if time_ms is None else datetime.fromtimestamp(time_ms / 1000, UTC)
+    def created_at(self) -> datetime:
+        """The time of the put."""
+        return datetime.fromtimestamp(self._created_ms / 1000, UTC)
 
     @property
     def key(self) -> tuple[int, int]:
@@ -338,10 +351,6 @@ class UniquePutResult(NamedTuple):
 
     id: int
     is_new: bool
-
-
-#: Former name.
-OnlyOne = UniquePutResult
 
 
 class ScheduleInfo(ScheduleState[datetime], frozen=True):

@@ -11,9 +11,9 @@ from traceback import walk_tb
 from typing import SupportsFloat
 
 from raftd.client.retry import Duration, to_seconds
+from raftd.common.errors import reduce_error
 from raftd.common.exit_signals import STOP_SIGNALS
-from raftd.errors import reduce_error
-from raftd.schema.operations import Fail, Release
+from raftd.protocol.schema.operations import Fail, Release
 
 
 def _check_delay(delay: Duration) -> float:
@@ -59,10 +59,6 @@ class Bury(Exception):
     def __init__(self, error: BaseException | str = "") -> None:
         super().__init__(str(error))
         self.error = error
-
-
-#: Former name.
-Dead = Bury
 
 
 class DeadLetter(Bury):

@@ -1,12 +1,13 @@
 """Small utilities that several packages share.
 
 Every package can import these modules, including the clients and the packages that perform no I/O.
-They therefore import no Twisted code, and of the rest of raftd only `raftd/errors.py`,
-`raftd/limits.py` and `raftd/system`. Code that has only one user, or that knows about jobs or Raft,
-belongs elsewhere.
+They therefore import no other part of raftd, and only `system/reactor.py` imports Twisted. Code
+that has only one user, or that knows about jobs or Raft, belongs elsewhere.
 
 The modules can be read in any order:
 
+- `errors.py` has the exceptions, and `limits.py` each limit with its unit and its reason.
+- `system/` has the interfaces of Linux, and fallbacks for macOS.
 - `addresses.py`, `textfile.py` and `yamlfile.py` parse the text that users write.
 - `passwords.py` hashes passwords and tokens.
 - `clock.py` defines the interfaces that real and simulated clocks implement.
@@ -14,5 +15,5 @@ The modules can be read in any order:
   They must remain free of clocks, files and randomness.
 - `diagnostics.py`, `number_options.py`, `exit_signals.py`, `console_width.py` and `reporting.py`
   support commands that run in a terminal.
-- `new_files.py` and `peer_port.py` keep commands from overwriting a file or a running node's data.
+- `new_files.py` keeps commands from overwriting a file.
 """

@@ -8,9 +8,7 @@ from contextlib import contextmanager
 
 import click
 
-from raftd.common.passwords import redact_tokens
-from raftd.common.reporting import printable
-from raftd.errors import (
+from raftd.common.errors import (
     LocalError,
     LoginFailed,
     NodeNotListening,
@@ -18,6 +16,8 @@ from raftd.errors import (
     NoReply,
     RaftdError,
 )
+from raftd.common.passwords import redact_tokens
+from raftd.common.reporting import printable
 
 #: 128 plus the number of SIGPIPE, which Windows does not define.
 _BROKEN_PIPE_STATUS = 141

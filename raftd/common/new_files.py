@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 
-from raftd.errors import CommandRefused
-from raftd.system import files
+from raftd.common.errors import CommandRefused
+from raftd.common.system import files
 
 
 def check_does_not_exist(path: str) -> None:

@@ -6,7 +6,7 @@ import hashlib
 import re
 import secrets
 
-from raftd.limits import DIGEST_BYTES, SALT_BYTES
+from raftd.common.limits import DIGEST_BYTES, SALT_BYTES
 
 #: scrypt parameters (RFC 7914): 128 MiB and about 0.4 s for each password.
 _N = 1 << 17

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import codecs
 from collections.abc import Iterator
-from io import BytesIO
+from io import BytesIO, TextIOWrapper
 from pathlib import Path
 from typing import BinaryIO
 
-from raftd.errors import RaftdError
-from raftd.limits import MAX_JOB_BYTES_CEILING
+from raftd.common.errors import RaftdError
+from raftd.common.limits import MAX_JOB_BYTES_CEILING
 
-UTF16_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+_UTF16_ENCODINGS = {codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}
+UTF16_MARKS = tuple(_UTF16_ENCODINGS)
 #: Maximum size in bytes of a file that is read as a whole. The file can be the body of a job.
 MAX_FILE_BYTES = MAX_JOB_BYTES_CEILING
-_CHUNK_BYTES = 64 << 10
 
 
 class TextFileError(RaftdError, ValueError):
@@ -54,7 +54,7 @@ def read_raw_lines(file: BinaryIO, name: str, max_bytes: int | None = None) -> I
                 )
             line = line.removeprefix(codecs.BOM_UTF8)
             if number == 1 and b"\r" in line and not line.endswith(b"\n"):
-                yield from line.removesuffix(b"\r").split(b"\r")
+                yield from line.splitlines()
             else:
                 yield line.removesuffix(b"\n").removesuffix(b"\r")
     except UnicodeDecodeError:
@@ -83,25 +83,17 @@ def find_encoding_problem(line: bytes) -> str:
 def _split(file: BinaryIO, max_bytes: int) -> Iterator[bytes]:
     """Yield the lines of a file in UTF-8, with line endings. Lines that are too long are split."""
     limit = max_bytes + len(b"\r\n") + 1
-    first = file.readline(limit)
-    if not first.startswith(UTF16_MARKS):
-        if first:
-            yield first
-            yield from iter(lambda: file.readline(limit), b"")
-        return
-    decoder = codecs.getincrementaldecoder("utf-16")()
-    text, chunk = decoder.decode(first), first
-    while chunk:
-        # Larger reads for a long line keep the time to split it proportional to its length.
-        chunk = file.read(max(_CHUNK_BYTES, len(text)))
-        text += decoder.decode(chunk, final=not chunk)
-        *lines, text = text.split("\n")
-        for line in lines:
-            yield f"{line}\n".encode()
-        if len(text) > limit:
-            break
-    if text:
-        yield text.encode()
+    line = file.readline(len(codecs.BOM_UTF16))
+    if line in _UTF16_ENCODINGS:
+        text = TextIOWrapper(file, _UTF16_ENCODINGS[line], newline="\n")
+        try:
+            yield from map(str.encode, iter(lambda: text.readline(limit), ""))
+        finally:
+            if not file.closed:
+                text.detach()  # the wrapper would close the caller's file
+    elif line:
+        yield line if line.endswith(b"\n") else line + file.readline(limit)
+        yield from iter(lambda: file.readline(limit), b"")
 
 
 def read_text(path: str) -> str:

@@ -1,8 +1,8 @@
 """YAML parsing with the YAML 1.2 core schema and merge keys (`<<`).
 
 The type of an unquoted value depends on its field: in a string field, `1.10` and `off` are strings.
-For compatibility with earlier versions of raftd, which used YAML 1.1, boolean fields also accept
-`yes`, `no`, `on` and `off`, and number fields accept underscores.
+As in YAML 1.1, boolean fields also accept `yes`, `no`, `on` and `off`, and number fields accept
+underscores.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import Any
 import yaml
 from msgspec import inspect
 
+from raftd.common.errors import ConfigError
 from raftd.common.textfile import TextFileError, read_text
-from raftd.errors import ConfigError
 
 _NULL = {"", "~", "null", "Null", "NULL"}
 _BOOLEANS = {

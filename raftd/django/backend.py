@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import logging
 import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC
-from functools import cache
 from typing import Any
 from uuid import uuid4
 
@@ -17,14 +15,12 @@ from django.apps import apps
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 
-from raftd.client import Client, Refused, TimedOut, internal
+from raftd.client import Client, Refused, ResultGone, TimedOut, internal
 from raftd.client.brokers.follow_ups import mark_broker_puts
 from raftd.client.brokers.support import TASK_TTR_S
 from raftd.client.calls import arguments
 from raftd.client.calls.puts import PRIORITY
 from raftd.client.calls.rights import read_rights
-from raftd.client.tls import parse_tls_files
-from raftd.client.url import parse_addresses, url_or_default
 from raftd.django.api import (
     IS_BUILT_IN,
     BaseTaskBackend,
@@ -35,11 +31,12 @@ from raftd.django.api import (
     normalize_json,
     signals,
 )
+from raftd.django.deferred_result import DeferredResult
 from raftd.django.task import RaftdTask, find_job_options
 from raftd.django.task_results import TaskCall, TaskRecord, decode, describe_job, encode
-from raftd.django.transactions import DeferredResult, call_after_commits, find_transactions
-
-log = logging.getLogger("raftd.django")
+from raftd.protocol.connection.tls import parse_tls_files
+from raftd.protocol.connection.url import parse_addresses, url_or_default
+from raftd.work.integrations.transactions import call_after_commits, find_transactions
 
 _OPTIONS = ("URL", "ENQUEUE_ON_COMMIT")
 #: Amount subtracted from the job priority for each level of task priority (-100 to 100).
@@ -73,10 +70,10 @@ class RaftdBackend(BaseTaskBackend):
         return Client.shared(self.url)
 
     @property
-    def enqueues_on_commit(self) -> bool | None:
-        """The option `ENQUEUE_ON_COMMIT`, or None if it is not set. Raises ImproperlyConfigured."""
+    def enqueues_on_commit(self) -> bool:
+        """The option `ENQUEUE_ON_COMMIT`. Raises ImproperlyConfigured."""
         if (value := self.options.get("ENQUEUE_ON_COMMIT")) is None:
-            return None
+            return True
         try:
             return msgspec.convert(value, bool, strict=False)  # the environment has only strings
         except msgspec.ValidationError:
@@ -109,8 +106,7 @@ class RaftdBackend(BaseTaskBackend):
         priority = PRIORITY - _PRIORITY_STEP * call.priority
         options = {"run_at": run_at, "ttr": TASK_TTR_S, "priority": priority, **call.job_options}
         job = _TaskJob(self, call, options)
-        waits, transactions = self.enqueues_on_commit, find_transactions()
-        if transactions and waits:
+        if self.enqueues_on_commit and (transactions := find_transactions()):
             result = DeferredResult(TaskRecord(call).to_result(0, task), job.find_result_id)
 
             def committed() -> None:
@@ -119,8 +115,6 @@ class RaftdBackend(BaseTaskBackend):
 
             call_after_commits(transactions, committed)
             return result
-        if transactions and waits is None:
-            _warn_of_transaction(self.alias)
         result = TaskRecord(call).to_result(job.put(), task)
         signals.task_enqueued.send(type(self), task_result=result)
         return result
@@ -128,9 +122,12 @@ class RaftdBackend(BaseTaskBackend):
     def get_result(self, result_id: str) -> TaskResult:
         """Return the current state of a task. Raises TaskResultDoesNotExist or RaftdError."""
         match = _RESULT_ID.fullmatch(str(result_id))
-        record = self._find_record(int(match[1])) if match else None
+        try:
+            record = self._find_record(int(match[1])) if match else None
+        except ResultGone as error:
+            raise TaskResultDoesNotExist(f"result {result_id!r:.80} is gone: {error}") from error
         if match is None or record is None or record.call.key != match[2]:
-            reason = "a successful task is kept only for the `retain_s` of its tube"
+            reason = "a successful task is kept only for an hour, or for the `retain_s` of its tube"
             if match and record is None:
                 ending = self._find_ending(int(match[1]))
                 reason = (
@@ -146,7 +143,7 @@ class RaftdBackend(BaseTaskBackend):
         # In the opposite order, the two reads would miss a task that finishes between them.
         job = self.client.peek(job_id)
         finished = self.client.result(job_id) if job is None else None
-        with suppress(ValueError):  # the job is not a task, or its result was too large
+        with suppress(ValueError):  # the job is not a task
             if job is not None:
                 return describe_job(job)
             if finished is not None:
@@ -219,17 +216,6 @@ class _TaskJob:
             with mark_broker_puts():
                 self._id = client.open_parent(self._call.queue_name, self._body, **self._options)
         return self._call.to_result_id(self._id)
-
-
-@cache
-def _warn_of_transaction(alias: str) -> None:
-    """Log a warning, once for each backend."""
-    log.warning(
-        "a task was enqueued in a transaction, so it can run before the commit or after a "
-        "rollback; set ENQUEUE_ON_COMMIT in TASKS[%r]['OPTIONS'] "
-        "(see `raftd docs django enqueue-on-commit`)",
-        alias,
-    )
 
 
 def _find_queue_problem(name: str) -> str:

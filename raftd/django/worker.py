@@ -10,21 +10,25 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from inspect import iscoroutinefunction
+from random import SystemRandom
 from traceback import format_exception
 
 from asgiref.sync import async_to_sync
 from django.db import close_old_connections, reset_queries
 
-from raftd.client import Job, JobInfo, NotAuthorized, internal
-from raftd.client.brokers.death_log import is_last_attempt
+from raftd.client import Job, JobInfo, NotAuthorized, Retry, internal
 from raftd.client.brokers.policy_reader import read_policy
 from raftd.client.calls.attempts import TaskAttempt, current_attempt
 from raftd.django.api import Task, normalize_json, signals
 from raftd.django.task import RaftdTaskContext
 from raftd.django.task_results import TaskCall, TaskRecord, decode, encode
-from raftd.work import Bury, Snooze
+from raftd.work import Bury, DeadLetter, Snooze
 from raftd.work.bridge import BridgedJob
 from raftd.work.options import log as work_log
+
+#: The retries in a tube whose policy does not define them. They are those of typed tasks.
+_MAX_ATTEMPTS = 10
+_BACKOFF = Retry(initial_s=1.0, factor=3.0, longest_s=3600.0, jitter=0.1)
 
 #: Whether the failure that Django is about to log is only a warning. Django mails errors to ADMINS.
 _is_warning: ContextVar[bool] = ContextVar("raftd_is_warning", default=False)
@@ -70,6 +74,7 @@ def _run_task(job: Job) -> bytes:
         record = TaskRecord(decode(job.body, TaskCall))
     except ValueError as error:
         raise Bury(error) from None
+    _apply_default_retries(job)
     try:
         task = record.call.load_task()
     except Exception as error:  # it is retried, because another worker may already run newer code
@@ -102,18 +107,26 @@ def _run_task(job: Job) -> bytes:
     return encode(record)
 
 
+def _apply_default_retries(job: Job) -> None:
+    """Supply the retry rules that the tube's policy lacks. Raises DeadLetter."""
+    reservation = internal.find_reservation(job)
+    reservation.default_delay_s = _BACKOFF.wait_s(job.attempts + 1, SystemRandom())
+    policy = read_policy(internal.find_client(job), job.tube) if job.attempts else None
+    if policy is not None and policy.max_attempts is None:
+        reservation.default_max_attempts = _MAX_ATTEMPTS
+        job.is_last_attempt = job.attempts + 1 >= _MAX_ATTEMPTS
+        if job.attempts >= _MAX_ATTEMPTS:  # the last attempt has crashed or timed out
+            raise DeadLetter(f"not started, because {job.attempts} attempts have failed")
+
+
 @contextmanager
 def _choose_level(job: Job, error: BaseException) -> Iterator[None]:
-    """Let the block log `error` as an error only if it is final, or if no failure will be final.
+    """Let the block log `error` as an error only if it is final.
 
     This record has a traceback, so it replaces the error that the worker logs for a dead job.
     """
-    is_buried = isinstance(error, Bury)
-    policy = None if is_buried else read_policy(internal.find_client(job), job.tube)
-    is_final = is_buried or is_last_attempt(job.attempts + 1, policy)
-    is_unlimited = policy is None or policy.max_attempts is None
-    is_error = job.is_held if is_final else is_unlimited and not job.attempts
-    internal.find_reservation(job).is_death_handled = is_final and is_error
+    is_error = (isinstance(error, Bury) or job.is_last_attempt) and job.is_held
+    internal.find_reservation(job).is_death_handled = is_error
     previous = _is_warning.set(not is_error)
     try:
         yield

@@ -246,7 +246,7 @@ class Channel(virtual.Channel):
                 "only_existing": only_existing,
                 "link_keys": prepare_link_keys(client, results, timeout_s),
             }
-            build = partial(build_put, tube, body, options, needs_headers=False)
+            build = partial(build_put, tube, body, options)
             return lambda: internal.with_timeout(client, build(), timeout_s)
 
         @as_operational_errors()
@@ -332,7 +332,7 @@ class Channel(virtual.Channel):
         """Whether the queues are served in turn.
 
         Each message then needs a new subscription, with another first tube. The cluster's own turns
-        would let the urgent messages of one queue starve the others, and need level 11.
+        would let the urgent messages of one queue starve the others.
         """
         return self.queue_order_strategy == "round_robin" and len(self._active_queues) > 1
 
@@ -347,12 +347,12 @@ class Channel(virtual.Channel):
         """Reserve the next job early, because this job is about to end.
 
         Return the tag of its message, or None if no job is reserved early. That requires a consumer
-        without spare messages, and a cluster that can tell the early job from the running jobs.
+        without spare messages.
         """
         tag = next((tag for tag, job in self._unfinished.items() if job.id == job_id), None)
         if tag is None or self._earlier or self._declared != (self._jobs, self.qos.prefetch_count):
             return None
-        if monotonic() < self._early_after_s or not internal.spares_prefetched(self._client):
+        if monotonic() < self._early_after_s:
             return None
         self._ending[tag] = True
         self._update_prefetch()

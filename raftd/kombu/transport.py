@@ -21,9 +21,9 @@ from raftd.client.brokers.kombu_errors import as_operational_errors
 from raftd.client.brokers.support import acquire_client, release_client
 from raftd.client.errors import CONNECTION_ERRORS
 from raftd.client.internal import SessionKey
-from raftd.client.url_parameters import without_secrets
 from raftd.kombu.channel import Channel
 from raftd.kombu.routes import Lifetime, Routes
+from raftd.protocol.connection.url_parameters import without_secrets
 
 #: Seconds after which the delivery of a backlog yields to the event loop.
 _DELIVERY_S = 0.01
@@ -84,6 +84,12 @@ class Transport(virtual.Transport):
     _raftd: Client | None = None
 
     def establish_connection(self) -> Transport:
+        if self.client.transport_options.get("global_keyprefix"):
+            raise ValueError(
+                "the transport option global_keyprefix would not separate applications in raftd; "
+                "remove it, call raftd.celery.configure(app, namespace=NAME), and give each "
+                "application its own queue names (see `raftd docs frameworks several`)"
+            )
         self._connect()
         self._reset()
         self.routes = Routes(self.client.alt or [_find_url(self.client)])

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
-from raftd.client.tls import TlsFiles
-from raftd.pki.authority import new_authority, new_client, new_node, save
+from raftd.protocol.connection.tls import TlsFiles
+from raftd.server.pki.authority import new_authority, new_client, new_node, save
 from raftd.testing.local_cluster import LocalCluster
 
 #: The user that the client certificate names.

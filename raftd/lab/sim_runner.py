@@ -18,8 +18,8 @@ from rich.markup import escape
 from rich.progress import track
 from rich.table import Table
 
+from raftd.common.errors import UNDECODABLE, CommandRefused
 from raftd.common.textfile import read_bytes
-from raftd.errors import UNDECODABLE, CommandRefused
 from raftd.lab.sim import mutants
 from raftd.lab.sim import plan as swarm
 from raftd.lab.sim.auto_membership import plan as slots

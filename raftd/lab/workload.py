@@ -15,8 +15,8 @@ from collections.abc import Callable
 
 from raftd.client.blocking import Client
 from raftd.client.errors import LostReservation, OutcomeUnknown, TimedOut, Unreachable
-from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
+from raftd.protocol.connection.url import HostPort
 
 _TUBE = "default"
 _TIMEOUT_S = 20.0

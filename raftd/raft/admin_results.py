@@ -6,7 +6,7 @@ from enum import IntEnum
 
 import msgspec
 
-from raftd.errors import RaftdError
+from raftd.common.errors import RaftdError
 
 
 class AdminOutcome(IntEnum):

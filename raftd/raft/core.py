@@ -23,8 +23,8 @@ from random import Random
 
 import msgspec
 
-from raftd.errors import NotLeader
-from raftd.limits import MAX_APPLY_BYTES
+from raftd.common.errors import NotLeader
+from raftd.common.limits import MAX_APPLY_BYTES
 from raftd.raft.election import Election
 from raftd.raft.follower import Follower
 from raftd.raft.leader import Leader

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 
-from raftd.errors import Overloaded
-from raftd.limits import TICK_MS
+from raftd.common.errors import Overloaded
+from raftd.common.limits import TICK_MS
 from raftd.raft.leadership_transfer import Leadership
 from raftd.raft.membership_changes import MembershipChanges
 from raftd.raft.messages import (

@@ -23,7 +23,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from raftd.limits import LIMITS
+from raftd.common.limits import LIMITS
 from raftd.raft.messages import Entry, total_bytes
 from raftd.raft.ready import NO_BASE, Base, EntriesFetch
 

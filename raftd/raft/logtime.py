@@ -8,8 +8,8 @@ a result, an election does not shorten reservations, time passes during an outag
 wall clock has no effect while at least one node is running.
 
 If no voter has an estimate, all of them have just started. Each voter then derives log time from
-its system clocks (`raftd/node/wall_clock.py`), and the leader uses the lower median: a clock that
-is far ahead or behind has no effect while the other voters agree.
+its system clocks (`raftd/server/node/wall_clock.py`), and the leader uses the lower median: a clock
+that is far ahead or behind has no effect while the other voters agree.
 
 An estimate never decreases. A delayed message can contain a value that is older than the estimate,
 and a fast clock can be ahead of the leader's. In both cases the estimate does not change until the

@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftd.common.addresses import format_address
-from raftd.errors import UNDECODABLE
+from raftd.common.errors import UNDECODABLE
 from raftd.raft.admin_results import AdminOutcome, AdminRefused
 from raftd.raft.messages import Configuration, Entry, EntryKind, MemberAddress
 
@@ -53,13 +53,13 @@ class Membership:
         The configuration comes from the snapshot, or from the configuration file before the cluster
         is bootstrapped.
         """
-        self._history = [(index, configuration)]
+        self._configurations = [(index, configuration)]
         self._update()
         self.appended(entries)
 
     def _update(self) -> None:
         #: The current configuration and the index of its entry (0 for the initial configuration).
-        self.index, self.latest = self._history[-1]
+        self.index, self.latest = self._configurations[-1]
         configuration = self.latest
         #: Sets of voters that are counted separately: the voters, and the old voters in a joint
         #: configuration.
@@ -70,7 +70,9 @@ class Membership:
     def configuration_at(self, index: int) -> Configuration:
         """Return the configuration that was in effect after entry `index`."""
         return next(
-            configuration for start, configuration in reversed(self._history) if start <= index
+            configuration
+            for start, configuration in reversed(self._configurations)
+            if start <= index
         )
 
     def is_voter(self, node: int, index: int) -> bool:
@@ -84,7 +86,7 @@ class Membership:
         That means the configuration at `commit_index`, or any later one: after a restart, this
         node's commit index may be out of date.
         """
-        later = [index for index, _ in self._history if index > commit_index]
+        later = [index for index, _ in self._configurations if index > commit_index]
         return any(self.is_voter(node, index) for index in (commit_index, *later))
 
     def is_removed(self, node: int, commit_index: int) -> bool:
@@ -107,7 +109,7 @@ class Membership:
         has_changed = False
         for entry in entries:
             if entry.kind is _CONFIG:
-                self._history.append((entry.index, decode(entry.data)))
+                self._configurations.append((entry.index, decode(entry.data)))
                 self._update()
                 has_changed = True
         return has_changed
@@ -115,13 +117,13 @@ class Membership:
     def truncated(self, index: int) -> None:
         """Undo the configurations at `index` and later, because the log was truncated."""
         while self.index >= index:
-            self._history.pop()
+            self._configurations.pop()
             self._update()
 
     def applied(self, index: int) -> None:
         """Discard the configurations before the one that was in effect at `index`."""
-        while len(self._history) > 1 and self._history[1][0] <= index:
-            del self._history[0]
+        while len(self._configurations) > 1 and self._configurations[1][0] <= index:
+            del self._configurations[0]
 
 
 # -- changes: each function returns a new configuration or raises Refused ---------------------

@@ -163,7 +163,7 @@ class AppendEntriesReply(_Message, frozen=True, tag=6):
     On success, the follower's log is durable and matches the leader's up to `index`. Otherwise
     `index` is the refused `prev_log_index`, and (`hint_index`, `hint_term`) is the last position at
     which the logs may match (R13). `uncertain` indicates whether the follower has an uncertain log
-    tail, and `is_low_on_disk` whether its disk space is low or, below feature level 8, its memory.
+    tail, and `is_low_on_disk` whether its disk space is low.
     A refusal whose hint is the refused entry itself means that the follower's disk is full (R37).
     """
 

@@ -23,7 +23,7 @@ from __future__ import annotations
 from collections import deque
 from enum import Enum
 
-from raftd.limits import SNAPSHOT_CHUNKS_IN_FLIGHT, Limits
+from raftd.common.limits import SNAPSHOT_CHUNKS_IN_FLIGHT, Limits
 from raftd.raft.messages import Entry, Snapshot
 from raftd.raft.ready import ChunkFetch, EntriesFetch
 

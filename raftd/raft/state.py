@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from raftd.limits import LIMITS, Limits
+from raftd.common.limits import LIMITS, Limits
 from raftd.raft.disk import Room, Writes
 from raftd.raft.log import Log
 from raftd.raft.logtime import LogClock

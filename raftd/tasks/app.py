@@ -13,17 +13,18 @@ from functools import cached_property
 from types import MappingProxyType
 from typing import Any, Generic, Protocol, TypeVar, Unpack, cast, overload
 
-from raftd.client import Client, Duration, NotAuthorized
+from raftd.client import Client, Duration
 from raftd.tasks.clients import SharedClients
 from raftd.tasks.declarations import (
     Declaration,
     TaskOptions,
-    find_changes,
     find_leftovers,
-    find_small_bursts,
+    is_displaced,
     update,
+    update_or_check,
 )
 from raftd.tasks.handler import AppContext
+from raftd.tasks.initial_policy import InitialPolicy
 from raftd.tasks.middleware import Middleware
 from raftd.tasks.puts import Batch
 from raftd.tasks.task import AsyncTask, P, R, SyncTask, Task
@@ -130,19 +131,23 @@ class App(WorkerApplication, Generic[State]):
     def _add_task(self, function: Callable[..., Any], options: TaskOptions) -> Task[..., Any]:
         if not callable(function):
             raise TypeError(f"{function!r} is not a function; pass options by name, such as name=")
-        name = _check_name(options.get("name") or function.__name__)
+        if not (name := options.get("name") or getattr(function, "__name__", "")):
+            raise TypeError(f"{function!r} has no name; use app.task(name=…)(function)")
+        _check_name(name)
         tube = f"{self.name}.{name}"
         if name in self._tasks:
             raise ValueError(f"two tasks have the tube {tube}; pass name= to one of them")
         kind = AsyncTask if is_async(function) else SyncTask
         retry_on = options.get("retry_on", Exception)
-        task: Task[..., Any] = kind(self, self._context, tube, function, retry_on)
+        declaration = Declaration(tube, self._defaults | options)
+        policy = InitialPolicy(tube, declaration.declared)
+        task: Task[..., Any] = kind(self, self._context, tube, function, retry_on, policy)
         if "cron" in options:
             task.encode()  # a schedule passes no arguments
-        self._declarations.append(declaration := Declaration(tube, self._defaults | options))
+        self._declarations.append(declaration)
         handler = options.get("dead_letter")
         context = handler._context if isinstance(handler, Task) else self._context
-        context.dead_letter_tubes.add(declaration.fields.get("dead_letter"))
+        context.dead_letter_tubes.add(declaration.declared.policy.dead_letter)
         self._tasks[name] = task
         return task
 
@@ -156,23 +161,26 @@ class App(WorkerApplication, Generic[State]):
 
         If the block ends without an exception, its jobs are sent together. They are not put
         atomically: if the block then raises RaftdError, some of them can have been stored. Inside
-        a task or another batch, the jobs are put when that outer block succeeds.
+        another batch, they wait for that batch. They do not wait for the end of a task, so its
+        retry puts them again unless they have a `key`.
+
+        With Django, a job is put only if the `atomic` blocks around its `put_on_success`
+        commit. If the last commit follows the block, it puts the jobs.
         """
         return Batch()
 
     def apply(self) -> None:
-        """Set the declared policy fields and schedules, and keep all other fields. This blocks.
+        """Store the options and schedules that have changed since the last call. This blocks.
 
         A worker does this when it starts. If its user lacks the right `manage`, call this method
         as part of your deployment. Raises RaftdError.
         """
         with self._context.clients.create() as client:
-            self._log_warnings(client)
             update(client, self._declarations)
+            self._log_warnings(client)
 
     def _log_warnings(self, client: Client) -> None:
-        leftovers = find_leftovers(client, f"{self.name}.", self._declarations)
-        for problem in (*leftovers, *find_small_bursts(self._declarations)):
+        for problem in find_leftovers(client, f"{self.name}.", self._declarations):
             log.warning("%s", problem)
 
     # -- resources ----------------------------------------------------------------------------
@@ -222,13 +230,12 @@ class App(WorkerApplication, Generic[State]):
         return {task.tube: task.create_handler() for task in self._tasks.values()}
 
     def prepare_cluster(self, client: Client) -> None:
+        update_or_check(client, self._declarations)
         self._log_warnings(client)
-        try:
-            update(client, self._declarations)
-        except NotAuthorized as error:
-            for description in find_changes(client, self._declarations).descriptions:
-                log.warning("cannot set %s", description)
-            log.warning("%s, or call app.apply() as a user with the role tasks", error)
+
+    def check_cluster(self, worker: Client) -> None:
+        if is_displaced(worker, self._declarations):
+            self.apply()
 
     def enter_lifespan(self, lifespans: Lifespans) -> None:
         lifespans.enter_context(self._set_state(lifespans.enter(self._lifespan)))

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Self
 
-from raftd.client import Children, JobInfo, Successor
-from raftd.limits import MAX_JOBS_PER_PUT
+from raftd.client import Children, JobInfo, Successor, internal
+from raftd.common.limits import MAX_JOBS_PER_PUT
 from raftd.tasks.journal import AttemptJournal, current_step
 from raftd.tasks.middleware import RunningJob
-from raftd.tasks.puts import Block, Put
+from raftd.tasks.puts import Block, Put, find_block
 from raftd.work import DeadLetter, Snooze
+from raftd.work.integrations.transactions import find_transactions
 
 _current: ContextVar[RunningTask | None] = ContextVar("raftd_task", default=None)
 
@@ -49,6 +50,7 @@ class RunningTask(Block):
         self, job: RunningJob, failure: FailureInfo | None, may_retry: Callable[[Exception], bool]
     ) -> None:
         super().__init__()
+        self._ignored = find_transactions()
         self._may_retry = may_retry
         #: The steps, once the job has any, and the verdict if it must wait between them.
         self.journal: AttemptJournal | None = None
@@ -58,25 +60,19 @@ class RunningTask(Block):
         #: Whether the task's function has been called.
         self.has_started = False
         self.successors: list[Successor] = []
+        #: The successor that takes over the job's unique key, if any.
+        self.heirs: list[Successor] = []
 
     def open_journal(self) -> AttemptJournal:
         if self.journal is None:
             self.journal = AttemptJournal(self.job, self._may_retry, self.failure is not None)
         return self.journal
 
-    @property
-    def takes_over(self) -> bool:
-        return not (self.has_ended or current_step.get())
-
-    def add(self, puts: Iterable[Put]) -> None:
+    def add(self, puts: list[Put]) -> None:
         """Raises DeadLetter if there are too many successors, as there would be in each attempt."""
-        if current_step.get():
-            self.open_journal().reject(
-                "put_on_success() is inside a step, which later attempts skip; call it from the "
-                "task, or use put()"
-            )
         for put in puts:
             if put.is_plain:
+                put.policy.send(internal.find_client(self.job))
                 self.successors.append(put.to_successor())
             else:
                 self.puts.append(put)
@@ -85,6 +81,17 @@ class RunningTask(Block):
                 f"a task can put at most {MAX_JOBS_PER_PUT:,} jobs with put_on_success(); use "
                 "put(), with the option key to prevent duplicates"
             )
+
+    def duplicate_found(self, put: Put, id: int) -> None:
+        """Keep a put that has met the running job's own unique key, until the job ends."""
+        if id != self.job.id or "unique" not in put.options:
+            return
+        if current_step.get():
+            self.open_journal().reject(
+                "put_on_success() with the job's own unique key is inside a step, which later "
+                "attempts skip; call it from the task"
+            )
+        self.heirs = self.heirs or [put.to_successor()]
 
     def __enter__(self) -> Self:
         self._open()
@@ -128,6 +135,17 @@ def find_journal() -> AttemptJournal | None:
     """Return the journal of the running task, or None if the task was called directly."""
     task = _current.get()
     return None if task is None else task.open_journal()
+
+
+def collect_put(put: Put) -> None:
+    """Add the job of a `put_on_success` to the innermost block. Raises RuntimeError."""
+    block = find_block()
+    if block.step != current_step.get() and (journal := find_journal()) is not None:
+        journal.reject(
+            "put_on_success() is inside a step, which later attempts skip; call it from the task, "
+            "or open app.batch() in the step"
+        )
+    block.add_on_commit(put)
 
 
 def current_job() -> RunningJob | DirectCall:

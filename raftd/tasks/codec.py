@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import builtins
 import inspect
-import logging
+import re
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import cached_property, lru_cache, partial
@@ -13,12 +14,15 @@ from typing import Any, Generic, TypeVar, cast, get_args, get_origin, get_type_h
 import msgspec
 
 from raftd.client import JobResult, ResultGone
-from raftd.common.json_values import encode_json
-from raftd.errors import UNDECODABLE
-from raftd.tasks.values import Converter, find_converter
+from raftd.client.calls.arguments import TaskBody
+from raftd.client.calls.attempts import current_attempt
+from raftd.common.errors import UNDECODABLE
+from raftd.tasks.values import traits
+from raftd.tasks.values.changes import Change
+from raftd.tasks.values.converter import Converter, find_converter
+from raftd.tasks.values.hints import NoJsonForm, bind
 from raftd.work import DeadLetter
-from raftd.work.options import log
-from raftd.work.outcome import check_value
+from raftd.work.outcome import FunctionAttempt, check_value
 
 R = TypeVar("R")
 
@@ -27,6 +31,10 @@ _NEEDS_TYPES = (
     "module, outside of `if TYPE_CHECKING`"
 )
 
+#: The messages of msgspec that contain the value.
+_QUOTED_VALUE = re.compile(r"(Invalid (?:enum )?value) .*?(?= - at `\$|$)")
+
+_EMPTY = inspect.Signature.empty
 _split_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
@@ -39,40 +47,42 @@ def _read_signature(function: Callable[..., object]) -> inspect.Signature:
     return inspect.signature(function)
 
 
-def find_result_converter(function: Callable[..., object]) -> Converter:
-    """Return the converter for the result of a step's function. Raises TypeError."""
+def _resolve(function: Any, annotation: object) -> Converter:
+    """Return the converter for one annotation of a callable. Raises NoJsonForm."""
     while isinstance(function, partial):
         function = function.func
+    owner = getattr(function, "__self__", function)
     target = inspect.unwrap(function)
-    target = getattr(target, "__func__", target)  # a method is a new object at each access
-    if inspect.isfunction(target) and target.__closure__ is None:
-        return _find_for_function(target)
-    return _read_result_converter(target)
-
-
-def _read_result_converter(function: Callable[..., object]) -> Converter:
-    subject = f"the result of {getattr(function, '__qualname__', 'a step')}"
-    if isinstance(function, type):
-        return find_converter(function, subject)
+    namespace = getattr(target, "__globals__", None) or vars(inspect.getmodule(target) or builtins)
+    holder = SimpleNamespace(__annotations__={"": Any if annotation is _EMPTY else annotation})
     try:
-        annotation = _read_signature(function).return_annotation
+        kind = get_type_hints(holder, namespace, include_extras=True)[""]
+        kind = get_args(kind)[-1] if get_origin(kind) in (Awaitable, Coroutine) else kind
+        return find_converter(bind(kind, owner if isinstance(owner, type) else type(owner)))
+    except (NameError, AttributeError, TypeError) as error:
+        problem = f"{error}; {_NEEDS_TYPES}" if isinstance(error, NameError) else error
+    raise NoJsonForm(problem)
+
+
+def find_result_converter(function: Callable[..., object]) -> Converter:
+    """Return the converter for the result of a step's function. Raises NoJsonForm."""
+    if isinstance(cls := getattr(function, "func", function), type):
+        return _resolve(cls, cls)
+    try:
+        return _resolve(function, _read_signature(function).return_annotation)
     except ValueError:  # some built-in functions have no signature
-        annotation = inspect.Signature.empty
-    if annotation is inspect.Signature.empty:
-        return find_converter(Any, subject)
-    # The other annotations of the function need not be valid at run time.
-    holder = SimpleNamespace(__annotations__={"return": annotation})
-    namespace = getattr(function, "__globals__", None) or vars(sys.modules[function.__module__])
-    try:
-        kind = get_type_hints(holder, namespace, include_extras=True)["return"]
-        if get_origin(kind) in (Awaitable, Coroutine):
-            kind = get_args(kind)[-1]
-        return find_converter(kind, subject)
-    except NameError as error:
-        raise TypeError(f"{error}; {_NEEDS_TYPES}") from None
+        return find_converter(Any)
 
 
-_find_for_function = lru_cache(maxsize=1024)(_read_result_converter)
+def _describe_without_input(error: Exception) -> str:
+    """Return the message of a failed validation, without the value that the library has quoted."""
+    text = str(error)
+    cause: Any = error.__cause__ if isinstance(error, msgspec.ValidationError) else None
+    for each in error, cause:  # msgspec repeats the error of a model in one of its fields
+        if type(each).__module__.startswith("pydantic") and hasattr(each, "errors"):
+            parts = ((".".join(map(str, part["loc"])), part["msg"]) for part in each.errors())
+            text = text.replace(str(each), "; ".join(": ".join(filter(None, p)) for p in parts))
+    return _QUOTED_VALUE.sub(r"\1", text)
 
 
 class CallCodec(Generic[R]):
@@ -81,13 +91,14 @@ class CallCodec(Generic[R]):
     def __init__(self, tube: str, function: Callable[..., object]) -> None:
         self._tube = tube
         self._function = function
-        self._signature = _read_signature(function)
+        signature, fixed = _read_signature(function), getattr(function, "keywords", {})
+        parameters = [each for each in signature.parameters.values() if each.name not in fixed]
+        self._signature = signature.replace(parameters=parameters)  # a partial keeps its arguments
         self._find_positions = lru_cache(self._bind)  # binding is slower than encoding
-        #: The log level for a result that is not stored. Only the first one is a warning.
-        self._lost_result_level = logging.WARNING
-        for parameter in self._signature.parameters.values():
+        for parameter in parameters:
             if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
-                raise TypeError(f"task {tube}: `{parameter}` cannot be passed by its name")
+                problem = f"`{parameter}` cannot be passed by its name"
+                raise TypeError(f"task {tube}: {problem}; use named parameters, a list or a dict")
 
     @cached_property
     def _converters(self) -> dict[str, Converter]:
@@ -95,33 +106,31 @@ class CallCodec(Generic[R]):
 
         They are created late, because an annotation can name a class that follows the function.
         """
-        subjects = {name: f"argument {name!r}" for name in self._signature.parameters}
+        kinds = {name: each.annotation for name, each in self._signature.parameters.items()}
+        kinds["return"] = self._signature.return_annotation
         try:
-            hints = get_type_hints(self._function, include_extras=True)
-            return {
-                name: Converter(hints.get(name, Any), f"{subject} of task {self._tube}")
-                for name, subject in (subjects | {"return": "the result"}).items()
-            }
-        except NameError as error:
-            problem = f"{error}; {_NEEDS_TYPES}"
-        except (AttributeError, TypeError) as error:
-            problem = str(error)
-        raise TypeError(f"task {self._tube} has an unsupported annotation: {problem}")
+            return {name: _resolve(self._function, kind) for name, kind in kinds.items()}
+        except NoJsonForm as error:
+            problem = self._reject("", error)
+        raise problem
 
     def prepare(self) -> None:
         """Raise TypeError now if an annotation is not supported, before it can fail a job."""
         _ = self._converters
 
-    def encode_arguments(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
+    def encode_arguments(self, args: Sequence[object], kwargs: Mapping[str, object]) -> TaskBody:
         """Return the body of a job. Defaults are omitted, so those of the worker apply."""
-        values, fields = (*args, *kwargs.values()), {}
+        values, fields, found = (*args, *kwargs.values()), {}, {}
         for name, position in self._find_positions(len(args), *kwargs).items():
             encode = self._converters[name].encode
             try:
-                fields[name] = msgspec.Raw(encode(values[position]))
+                data, omitted = encode(values[position], name)
             except Exception as error:  # validators and serializers are application code
                 raise self._reject(name, error) from None
-        return encode_json(fields)
+            fields[name] = msgspec.Raw(data)
+            if omitted:
+                found[name] = omitted
+        return TaskBody(msgspec.json.encode(fields), traits.encode(found))
 
     def _bind(self, count: int, *names: str) -> Mapping[str, int]:
         """Return the position of each argument in a call with `count` unnamed arguments."""
@@ -131,15 +140,16 @@ class CallCodec(Generic[R]):
         except TypeError as error:
             raise TypeError(f"task {self._tube}: {error}") from None
 
-    def decode_arguments(self, body: bytes, skips_unknown: bool = False) -> dict[str, Any]:
-        """Return the arguments in a body. Raises TypeError or ValueError."""
+    def decode_arguments(self, body: bytes, omitted: bytes, skips_unknown: bool) -> dict[str, Any]:
+        """Return the arguments in a body and in its traits. Raises TypeError or ValueError."""
         try:
             fields = _split_object(body)
         except UNDECODABLE as error:
             raise ValueError(f"the body is not a JSON object of arguments: {error}") from None
         if skips_unknown:
             fields = {name: fields[name] for name in fields if name in self._signature.parameters}
-        return {name: self._decode(name, bytes(raw)) for name, raw in fields.items()}
+        values = {name: self._decode(name, bytes(raw)) for name, raw in fields.items()}
+        return traits.restore_arguments(values, omitted) if omitted else values
 
     def _decode(self, name: str, data: bytes) -> Any:
         if name not in self._signature.parameters:
@@ -147,11 +157,17 @@ class CallCodec(Generic[R]):
         decode = self._converters[name].decode
         try:
             return decode(data)
+        except NoJsonForm as error:  # no worker of this version could read it
+            raise DeadLetter(self._reject(name, error)) from None
         except Exception as error:  # validators are application code
-            raise self._reject(name, error) from None
+            problem = self._reject(name, error)
+        raise problem  # without the original as its context
 
-    def _reject(self, name: str, error: Exception) -> ValueError:
-        return ValueError(f"invalid argument {name!r} of task {self._tube}: {error}")
+    def _reject(self, name: str, error: Exception) -> Exception:
+        if isinstance(error, NoJsonForm):
+            return TypeError(f"task {self._tube} has an unsupported annotation: {error}")
+        problem = _describe_without_input(error)
+        return ValueError(f"invalid argument {name!r} of task {self._tube}: {problem}")
 
     def encode_result(self, value: object) -> bytes:
         """Return the result of a job. It is empty for a task that is annotated to return None."""
@@ -159,26 +175,32 @@ class CallCodec(Generic[R]):
         if value is None and converter.kind is NoneType:
             return b""
         try:
-            return converter.encode(value)
+            return converter.encode(value, "result")[0]
         except Exception as error:  # a retry would only repeat the effects of the task
             try:
                 check_value(value)
             except TypeError as problem:
                 raise DeadLetter(problem) from None
-            if converter.kind not in (Any, object):
-                raise DeadLetter(f"the task has run, but its result is invalid: {error}") from error
-            level, self._lost_result_level = self._lost_result_level, logging.INFO
-            log.log(level, "the return value of task %s was not stored: %s", self._tube, error)
+            is_fatal = not isinstance(error, Change) or error.is_fatal
+            if is_fatal and converter.kind not in (Any, object):
+                reason = _describe_without_input(error)
+                raise DeadLetter(f"the task has run, but its result is invalid: {reason}") from None
+            if isinstance(attempt := current_attempt.get(), FunctionAttempt):
+                attempt.drop_result("unconvertible", error)
             return b""
+
+    @property
+    def has_result(self) -> bool:
+        """Whether the task can return a value other than None."""
+        return self._converters["return"].kind is not NoneType
 
     def decode_result(self, end: JobResult) -> R:
         """Return the result of a job that is done. Raises ResultGone or ValueError."""
         job = f"job {end.id} of task {self._tube}"
-        converter = self._converters["return"]
-        if not end.body and converter.kind is not NoneType:
-            reason = end.error or "the worker returned none, it was too large, or retain_s is unset"
-            raise ResultGone(f"{job} is done, but has no result: {reason}")
+        body = b"" if end.result_gone else end.body
+        if not body and self.has_result:
+            raise ResultGone(f"{job} is done, but {end.error or 'its worker has sent no result'}")
         try:
-            return cast(R, converter.decode(end.body or b"null"))
+            return cast(R, self._converters["return"].decode(body or b"null"))
         except Exception as error:  # another version or language can have stored it
             raise ValueError(f"{job} is done, but its result is invalid: {error}") from None

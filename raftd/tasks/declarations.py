@@ -2,6 +2,9 @@
 
 All workers compare them when they start. A worker writes only what differs, and only if the version
 that it has read is still current. If many workers start together, only one makes each change.
+
+A worker of another version can start later and end sooner, as in a deployment that is aborted. The
+newest of the running workers therefore keeps comparing them.
 """
 
 from __future__ import annotations
@@ -10,17 +13,21 @@ import re
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import islice, takewhile
+from hashlib import sha256
+from itertools import takewhile
 from random import SystemRandom
-from typing import Any, Literal, TypedDict
+from typing import Any, Literal, TypedDict, get_args
 
 import msgspec
+from msgspec.json import encode as encode_json
 from msgspec.structs import replace
 
 from raftd.client import (
     Backoff,
     Client,
     Conflict,
+    DeclaredPolicy,
+    NotAuthorized,
     OutcomeUnknown,
     PolicyDocument,
     ScheduleDocument,
@@ -28,7 +35,12 @@ from raftd.client import (
     TubePolicy,
     internal,
 )
-from raftd.common.json_values import encode_json
+from raftd.client.calls import schedules as schedule_calls
+from raftd.client.calls import tubes as tube_calls
+from raftd.client.calls import workers as worker_calls
+from raftd.client.calls.rights import read_rights
+from raftd.client.internal import PolicyChange, ScheduleOption, declarations, policy_document
+from raftd.common.limits import DECLARATION_DIGEST_LENGTH
 from raftd.common.reporting import format_command
 from raftd.tasks.handler import RetryOn
 from raftd.tasks.task import Task
@@ -61,6 +73,8 @@ class TaskOptions(TypedDict, total=False):
     cron: str
     #: The time zone of `cron`. The default is UTC.
     zone: str
+    #: Whether the task runs once after an outage has made it miss `cron`, which is the default.
+    catch_up: Literal["none", "one"]
     #: The number of failed attempts after which a job is dead. The default is 10.
     max_attempts: int | None
     #: The delays before retries: a list whose last value repeats, or a `Backoff`. By default,
@@ -73,7 +87,7 @@ class TaskOptions(TypedDict, total=False):
     dead_letter: str | Task[..., Any] | None
     #: The time after which a running attempt fails.
     time_limit_s: float | None
-    #: The time for which the result of a job is kept. The default is an hour.
+    #: The time for which the result of a job is kept. The default is an hour. 0 discards it.
     retain_s: float | None
     #: Whether a record of each finished job is kept for `retain_s`. The default is the `App`'s.
     history: bool
@@ -91,7 +105,7 @@ class TaskOptions(TypedDict, total=False):
     overflow: Literal["reject", "drop_oldest", "dead_letter_oldest"]
     #: The maximum number of jobs that start per second, across all workers.
     rate: float | None
-    #: The number of jobs that can start at once in spite of `rate`. The default is 1.
+    #: The number of jobs that can start at once in spite of `rate`, as after an idle period.
     burst: int
     #: The maximum number of jobs that are reserved at the same time, across all workers.
     concurrency: int | None
@@ -99,7 +113,7 @@ class TaskOptions(TypedDict, total=False):
     group_concurrency: int | None
     #: Whether the jobs of a group run one at a time, in order.
     ordered: bool
-    #: With `ordered`, whether a group continues after a dead job, which is the default, or stops.
+    #: With `ordered`, whether a group stops at a dead job, which is the default, or continues.
     on_dead: Literal["continue", "hold"]
     #: The priority of the jobs that are put without a priority. Lower numbers run first.
     default_priority: int | None
@@ -118,69 +132,95 @@ class Declaration:
         fields = {name: value for name, value in options.items() if name in _POLICY_FIELDS}
         if isinstance(handler := options.get("dead_letter"), Task):
             fields["dead_letter"] = handler.tube
+        if _FREQUENT_CRON.search(options.get("cron") or ""):
+            fields.setdefault("backoff", _FREQUENT_BACKOFF)
         try:
-            values = _decode_rounded(encode_json(fields))
+            values = _decode_rounded(encode_json(_DEFAULTS | fields))
             if isinstance(rate := fields.get("rate"), float):
                 values["rate"] = float(rate)
-            policy = msgspec.convert(values, PolicyDocument)
-        except msgspec.ValidationError as error:
+            policy = policy_document.to_policy(msgspec.convert(values, PolicyDocument))
+        except ValueError as error:
             raise ValueError(f"task {tube} has an invalid option: {error}") from None
         self.tube = tube
-        self.fields = {name: getattr(policy, name) for name in fields}
-        self.cron = options.get("cron")
-        self.zone = options.get("zone", "UTC")
-        if _FREQUENT_CRON.search(self.cron or ""):
-            self.fields.setdefault("backoff", _FREQUENT_BACKOFF)
-
-    def find_undeclared(self, policy: PolicyDocument) -> dict[str, object]:
-        """Return the fields that an operator or another version of the task has set."""
-        return {
-            name: value
-            for name, value in msgspec.to_builtins(policy).items()  # this omits the unset fields
-            if name not in self.fields and getattr(policy, name) != _DEFAULTS.get(name)
+        self.schedule: dict[Any, Any] = {
+            name: value for name in get_args(ScheduleOption) if (value := options.get(name))
         }
+        content = policy_document.to_document(policy), tuple(sorted(fields))
+        digest = sha256(encode_json([content, self.schedule])).hexdigest()
+        self.declared = DeclaredPolicy(*content, digest[:DECLARATION_DIGEST_LENGTH])
+
+    def to_schedule(self, current: ScheduleInfo | None) -> ScheduleDocument | None:
+        """Return the task's schedule, with the fields of `current` that are not its options."""
+        if "cron" not in self.schedule:
+            return None
+        old = current.schedule if current else ScheduleDocument(tube="", body="{}", overlap="skip")
+        catch_up = old.catch_up if current and "catch_up" not in current.declared else "one"
+        fields: dict[str, Any] = {"zone": "UTC", "catch_up": catch_up, "every_s": None, "at": None}
+        return replace(old, tube=self.tube, **(fields | self.schedule))
 
 
 @dataclass
 class Changes:
-    """The documents that differ, by name, each with the version that it replaces."""
+    """The writes that put declarations in force, each with the version that it replaces.
 
-    policies: dict[str, tuple[PolicyDocument, int]] = field(default_factory=dict)
-    schedules: dict[str, tuple[ScheduleDocument, int]] = field(default_factory=dict)
-    descriptions: list[str] = field(default_factory=list)
+    Unless the cluster `stores_declarations`, only those that have an effect are included.
+    """
 
-    def add_policy(self, client: Client, task: Declaration, current: TubePolicy | None) -> None:
-        policy, version = (current.policy, current.version) if current else (PolicyDocument(), 0)
-        defaults = {name: getattr(policy, name) or value for name, value in _DEFAULTS.items()}
-        wanted = defaults | task.fields
-        if "rate" in task.fields:
-            wanted["rate"] = internal.round_rate(client, task.fields["rate"])
-        if changed := {name: new for name, new in wanted.items() if new != getattr(policy, name)}:
-            self.policies[task.tube] = replace(policy, **changed), version
-            self.descriptions.append(f"the policy of {task.tube}: {encode_json(changed).decode()}")
+    stores_declarations: bool
+    policies: list[PolicyChange] = field(default_factory=list)
+    schedules: list[tuple[str, ScheduleDocument | None, int, tuple[ScheduleOption, ...]]] = field(
+        default_factory=list
+    )
+    #: The changes that have an effect: (tube, description).
+    effects: list[tuple[str, str]] = field(default_factory=list)
+    #: The tubes whose declaration a worker of another version has replaced last.
+    superseded: set[str] = field(default_factory=set)
+
+    def add_policy(self, task: Declaration, current: TubePolicy | None) -> None:
+        if (change := declarations.declare(task.tube, task.declared, current)) is None:
+            return
+        if (
+            current
+            and current.declared
+            and current.declared.previous_digest == task.declared.digest
+        ):
+            self.superseded.add(task.tube)
+        assert change.policy is not None
+        old = current.policy if current else PolicyDocument()
+        if fields := declarations.find_differences(old, policy_document.to_document(change.policy)):
+            text = f"the policy of {task.tube}: {encode_json(fields).decode()}"
+            overrides = declarations.find_overrides(current) if current else {}
+            if ended := {name: getattr(old, name) for name in fields if name in overrides}:
+                text += f", which ends the override {encode_json(ended).decode()}"
+            self.effects.append((task.tube, text))
+        if fields or self.stores_declarations:
+            self.policies.append(change)
 
     def add_schedule(self, task: Declaration, current: ScheduleInfo | None) -> None:
-        old = current.schedule if current else ScheduleDocument(tube="", body="{}", overlap="skip")
-        new = replace(old, tube=task.tube, cron=task.cron, zone=task.zone, every_s=None, at=None)
-        if new != old:
-            self.schedules[task.tube] = new, current.version if current else 0
-            self.descriptions.append(f"the schedule of {task.tube}: {task.cron} {task.zone}")
+        new, options = task.to_schedule(current), tuple(task.schedule)
+        if new != (current and current.schedule):
+            times = f"{new.cron} {new.zone}" if new else "none"
+            self.effects.append((task.tube, f"the schedule of {task.tube}: {times}"))
+        elif not (current and self.stores_declarations and current.declared != options):
+            return
+        self.schedules.append((task.tube, new, current.version if current else 0, options))
 
     def write(self, client: Client) -> None:
         """Raises Conflict if another client has changed one of the documents."""
-        tubes = iter(self.policies)
-        while batch := list(islice(tubes, _POLICIES_PER_WRITE)):
-            documents = {tube: self.policies[tube][0] for tube in batch}
-            client.set_policies(documents, {tube: self.policies[tube][1] for tube in batch})
-        for name, (schedule, version) in self.schedules.items():
-            client.set_schedule(name, schedule, version)
+        for start in range(0, len(self.policies), _POLICIES_PER_WRITE):
+            batch = self.policies[start : start + _POLICIES_PER_WRITE]
+            internal.call(client, tube_calls.change_policies(batch))
+        for schedule in self.schedules:
+            internal.call(client, schedule_calls.set_schedule(*schedule))
 
 
 def find_changes(client: Client, tasks: list[Declaration]) -> Changes:
-    changes, policies = Changes(), {policy.tube: policy for policy in client.policies()}
+    policies = {policy.tube: policy for policy in client.policies()}
+    scheduled = {found.name for found in client.schedules() if found.declared}
+    changes = Changes(internal.stores_declarations(client))
     for task in tasks:
-        changes.add_policy(client, task, policies.get(task.tube))
-        if task.cron is not None:
+        changes.add_policy(task, policies.get(task.tube))
+        if "cron" in task.schedule or task.tube in scheduled:
             changes.add_schedule(task, client.schedule(task.tube))
     return changes
 
@@ -188,7 +228,7 @@ def find_changes(client: Client, tasks: list[Declaration]) -> Changes:
 def update(client: Client, tasks: list[Declaration]) -> None:
     """Make the cluster match the declarations, and log each change. Raises RaftdError."""
     rejected = None
-    while (changes := find_changes(client, tasks)).descriptions:
+    while (changes := find_changes(client, tasks)).policies or changes.schedules:
         try:
             changes.write(client)
         except (Conflict, OutcomeUnknown):
@@ -197,24 +237,63 @@ def update(client: Client, tasks: list[Declaration]) -> None:
             rejected = changes
             time.sleep(SystemRandom().uniform(0, _MAX_PAUSE_S))
         else:
-            for description in changes.descriptions:
+            for _, description in changes.effects:
                 log.info("set %s", description)
             return
 
 
+def update_or_check(client: Client, tasks: list[Declaration]) -> None:
+    """Call `update`. Without the right, raise NotAuthorized unless the tasks may run as they are.
+
+    The previous declaration may run, because old workers can restart during a deployment.
+    """
+    try:
+        update(client, tasks)
+    except NotAuthorized as error:
+        rights = internal.call(client, read_rights())
+        readable = [task for task in tasks if rights.allows(task.tube)]
+        if hidden := len(tasks) - len(readable):
+            log.warning("cannot check the options of %d tasks without the right read", hidden)
+        changes = find_changes(client, readable)
+        if lacking := [text for tube, text in changes.effects if tube not in changes.superseded]:
+            raise NotAuthorized(
+                f"cannot set {'; '.join(lacking)}: {error}, or call app.apply() as a user with the "
+                "role tasks"
+            ) from None
+        for _, description in changes.effects:
+            log.warning("another version is in force; cannot set %s", description)
+
+
+def is_displaced(client: Client, tasks: list[Declaration]) -> bool:
+    """Return whether another version is in force, although `client` is the newest worker."""
+    stored = {found.tube: found.declared.digest for found in client.policies() if found.declared}
+    digests = {task.tube: task.declared.digest for task in tasks}
+    if all(stored.get(tube, digest) == digest for tube, digest in digests.items()):
+        return False
+    after = (0, 0, internal.find_session_number(client))
+    while True:
+        page = internal.call(client, worker_calls.workers(after))
+        # The workers of the other protocols follow the client sessions, and declare nothing.
+        if any(each.id[:2] == after[:2] and digests.keys() & each.tubes for each in page.workers):
+            return False
+        if not page.has_more or page.after[:2] != after[:2]:
+            return True
+        after = page.after
+
+
 def find_leftovers(client: Client, prefix: str, tasks: list[Declaration]) -> Iterator[str]:
-    """Describe the policy fields, schedules and jobs that no task of this version declares."""
-    policies = {found.tube: found.policy for found in client.policies()}
-    for task in tasks:
-        if task.tube in policies and (fields := task.find_undeclared(policies[task.tube])):
-            yield _describe_undeclared(task.tube, fields)
-    scheduled = {task.tube for task in tasks if task.cron is not None}
+    """Describe the overrides, and the schedules and jobs that no task of this version declares."""
+    tubes = {task.tube for task in tasks}
+    for policy in client.policies():
+        if policy.tube in tubes and (overrides := declarations.find_overrides(policy)):
+            yield _describe_overrides(policy, overrides)
+    scheduled = {task.tube for task in tasks if "cron" in task.schedule}
     for found in client.schedules():
         name = found.name
         if name.startswith(prefix) and name == found.schedule.tube and name not in scheduled:
             command = format_command("schedule", "remove", name)
             yield f"no task declares this schedule; to stop it, run `{command}`"
-    known = {task.tube for task in tasks} | {task.fields.get("dead_letter") for task in tasks}
+    known = tubes | {task.declared.policy.dead_letter for task in tasks}
     for stats in takewhile(lambda stats: stats.tube.startswith(prefix), client.tubes(prefix)):
         if stats.tube not in known and (count := stats.ready + stats.blocked + stats.delayed):
             yield (
@@ -223,18 +302,11 @@ def find_leftovers(client: Client, prefix: str, tasks: list[Declaration]) -> Ite
             )
 
 
-def find_small_bursts(tasks: list[Declaration]) -> Iterator[str]:
-    """Describe the tasks whose `burst` is too small for their rate."""
-    for task in tasks:
-        if burst := internal.advise_burst(task.fields.get("rate"), task.fields.get("burst", 1)):
-            yield f"task {task.tube} may stay below its rate; to reach it, declare burst={burst}"
-
-
-def _describe_undeclared(tube: str, fields: dict[str, object]) -> str:
-    defaults = {name: encode_json(value).decode() for name, value in _DEFAULTS.items()}
-    resets = (f"{name}={defaults.get(name, '')}" for name in fields)
-    command = format_command("tube", "set", tube, "--update", *resets)
-    return (
-        f"task {tube} does not declare {encode_json(fields).decode()} in its policy; declare "
-        f"these options, or reset them with `{command}`"
+def _describe_overrides(current: TubePolicy, declared: dict[str, object]) -> str:
+    values = encode_json({name: getattr(current.policy, name) for name in declared}).decode()
+    resets = (
+        f"{name}={'' if value is None else encode_json(value).decode()}"
+        for name, value in declared.items()
     )
+    command = format_command("tube", "set", current.tube, *resets)
+    return f"task {current.tube} is overridden with {values}; to end that, run `{command}`"

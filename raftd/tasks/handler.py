@@ -16,18 +16,20 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NoReturn
 
-from raftd.client import AsyncJob, Job, Refused, ResultGone, TooLarge, internal
+from raftd.client import AsyncJob, Job, KeyReused, Refused, ResultGone, TooLarge, internal
 from raftd.client.calls import jobs
+from raftd.client.calls.attempts import current_attempt
 from raftd.client.verdicts import VERDICTS
-from raftd.tasks import puts
 from raftd.tasks.attempt import FailureInfo, RunningTask, find_running_task
 from raftd.tasks.clients import SharedClients
 from raftd.tasks.codec import CallCodec
 from raftd.tasks.journal import Halted
 from raftd.tasks.middleware import Middleware, wrap
 from raftd.tasks.waiters import run_now
-from raftd.work import DeadLetter
+from raftd.work import DeadLetter, Snooze
 from raftd.work.options import JobFunction, is_async
+from raftd.work.outcome import FunctionAttempt
+from raftd.work.runners.awaits import finish_background_puts
 
 #: An exception class or several, as in an `except` clause.
 RetryOn = type[Exception] | tuple[type[Exception], ...]
@@ -91,14 +93,16 @@ class TaskHandler:
             except Exception as error:  # `retry_on` decides whether the job is retried
                 self._check_retry(task, error)
                 raise
-        if task.pause is not None:
-            raise task.pause
+        _check_can_finish(task)
         try:
             if task.puts:
-                puts.send_sync(task.puts)
-            if not task.successors:
+                task.send_sync(task.puts)
+            if not (task.successors or task.heirs):
                 return result
-            job.delete(result or b"", put=task.successors)
+            try:
+                job.delete(result or b"", put=task.successors + task.heirs)
+            except KeyReused:  # another job has taken the key, and continues instead
+                job.delete(result or b"", put=task.successors)
         except Refused as error:
             _reject_puts(error)
         return None
@@ -113,14 +117,17 @@ class TaskHandler:
             except Exception as error:  # `retry_on` decides whether the job is retried
                 self._check_retry(task, error)
                 raise
-        if task.pause is not None:
-            raise task.pause
+        await finish_background_puts()  # the delete below would precede the worker's own wait
+        _check_can_finish(task)
         try:
             if task.puts:
-                await puts.send(task.puts)
-            if not task.successors:
+                await task.send(task.puts)
+            if not (task.successors or task.heirs):
                 return result
-            await job.delete(result or b"", put=task.successors)
+            try:
+                await job.delete(result or b"", put=task.successors + task.heirs)
+            except KeyReused:  # another job has taken the key, and continues instead
+                await job.delete(result or b"", put=task.successors)
         except Refused as error:
             _reject_puts(error)
         return None
@@ -162,7 +169,8 @@ class TaskHandler:
     def _start(self, task: RunningTask) -> dict[str, Any]:
         """Return the arguments. The handler of a dead job receives only those that it declares."""
         skips_unknown = task.failure is not None
-        arguments = self._codec.decode_arguments(task.job.body, skips_unknown)
+        traits = internal.find_reservation(task.job).job.traits
+        arguments = self._codec.decode_arguments(task.job.body, traits, skips_unknown)
         task.has_started = True
         return arguments
 
@@ -175,6 +183,14 @@ class TaskHandler:
         """Raise DeadLetter unless `retry_on` allows a retry, or the function has not run."""
         if task.has_started and not self._may_retry(error):
             raise DeadLetter(error) from error
+
+
+def _check_can_finish(task: RunningTask) -> None:
+    """Raise Snooze if the task waits, or may have given up halfway. No job may then follow it."""
+    if task.pause is not None:
+        raise task.pause
+    if isinstance(attempt := current_attempt.get(), FunctionAttempt) and not attempt.can_succeed:
+        raise Snooze(0)  # the worker reports the time limit or the cancellation instead, if any
 
 
 def _reject_puts(error: Refused) -> NoReturn:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import Generic, Literal, TypeVar
+from typing import Any, Generic, Literal, TypeVar
 
 from msgspec import Raw
 
-from raftd.client import Duration, JobInfo, JobResult, NotFound, RaftdError
-from raftd.errors import reduce_error
+from raftd.client import Duration, JobInfo, JobResult, NotFound, RaftdError, ResultGone
+from raftd.common.errors import reduce_error
 from raftd.tasks.clients import SharedClients
 from raftd.tasks.codec import CallCodec
 
@@ -40,6 +41,9 @@ class TaskStatus(Generic[R]):
     `dead`, `cancelled`, `expired` or `removed`. `attempts` counts the failed attempts, and `error`
     is the last error. `progress` is the last fraction that a running task has reported.
 
+    If `result_gone` is true, the job is done, but its result is missing. `error` is then the cause,
+    and reading `result` raises ResultGone.
+
     Until the job ends, `checkpoints` counts the values that its steps have stored. `awaits` is what
     it waits for between them, such as `signal:approval`; see `JobInfo`.
     """
@@ -52,6 +56,19 @@ class TaskStatus(Generic[R]):
     result: R | None = None
     checkpoints: int = 0
     awaits: str = ""
+    result_gone: bool = False
+
+
+class _StatusWithoutResult(TaskStatus[Any]):
+    """A `TaskStatus` with `result_gone`."""
+
+    def __getattribute__(self, name: str) -> Any:
+        if name == "result":
+            raise ResultGone(f"the job is done, but {self.error}")
+        return super().__getattribute__(name)
+
+    def __repr__(self) -> str:
+        return f"<status of a job that is done, but {self.error}>"
 
 
 class TaskJob(Generic[R]):
@@ -97,13 +114,20 @@ class TaskJob(Generic[R]):
         Raises ValueError if the result does not match the annotation.
         """
         client = await self._clients.find_async()
-        job = await client.get_job(self.id) or await client.wait(self.id, _OUTCOME_TIMEOUT_S)
-        return self._to_status(job)
+        job = await client.get_job(self.id)
+        if job is not None and _lacks_result(job):
+            with suppress(NotFound):
+                return self._to_status(await client.wait(self.id, _OUTCOME_TIMEOUT_S))
+        return self._to_status(job or await client.wait(self.id, _OUTCOME_TIMEOUT_S))
 
     def status_sync(self) -> TaskStatus[R]:
         """Do the same as `status`, but block the calling thread."""
         client = self._clients.find()
-        return self._to_status(client.get_job(self.id) or client.wait(self.id, _OUTCOME_TIMEOUT_S))
+        job = client.get_job(self.id)
+        if job is not None and _lacks_result(job):
+            with suppress(NotFound):
+                return self._to_status(client.wait(self.id, _OUTCOME_TIMEOUT_S))
+        return self._to_status(job or client.wait(self.id, _OUTCOME_TIMEOUT_S))
 
     async def info(self) -> JobInfo:
         """Return the job's details, such as its times. After its end, this needs `history`."""
@@ -169,10 +193,16 @@ class TaskJob(Generic[R]):
         self._check_task(job)
         if isinstance(job, JobInfo) and job.state == "finished" and job.outcome:
             error = "" if job.outcome == "done" else job.error
+            if _lacks_result(job):
+                error = "the result is missing, and the cluster no longer knows the cause"
             job = JobResult(
                 job.id, job.tube, job.attempts, 0, job.result or b"", job.outcome, error
             )
         if isinstance(job, JobResult):
+            if job.result_gone and self._codec.has_result:
+                return _StatusWithoutResult("done", job.attempts, job.error, result_gone=True)
+            if job.result_gone:
+                return TaskStatus("done", job.attempts, "")
             result = self._codec.decode_result(job) if job.body else None
             return TaskStatus(job.outcome, job.attempts, job.error, result=result)
         state: TaskState = "open" if job.children and job.children.is_open else "waiting"
@@ -183,3 +213,8 @@ class TaskJob(Generic[R]):
             state = "running"
         progress = (job.progress, job.progress_text) if state == "running" else (None, "")
         return TaskStatus(state, attempts, job.error, *progress, None, job.checkpoints, job.awaits)
+
+
+def _lacks_result(job: JobInfo) -> bool:
+    """Return whether a record of the history lacks its result. Only a wait has the cause."""
+    return job.outcome == "done" and job.result is None

@@ -43,9 +43,9 @@ from raftd.client.calls.base import Call
 from raftd.client.errors import CONNECTION_ERRORS, NO_ROOM_ERRORS, describe_error
 from raftd.client.internal import checkpoint_names as names
 from raftd.client.verdicts import VERDICTS
+from raftd.common.errors import reduce_error
+from raftd.common.limits import MAX_ERROR_LENGTH
 from raftd.common.reporting import printable
-from raftd.errors import reduce_error
-from raftd.limits import MAX_ERROR_LENGTH
 from raftd.tasks.middleware import RunningJob
 from raftd.tasks.waiters import LoopWaiter, ThreadWaiter
 from raftd.work import Bury, DeadLetter, Retry, Snooze
@@ -60,7 +60,6 @@ _POLL_S = 5.0
 #: twice as many, so that the function can first react to the failure of a concurrent step.
 _QUIET_ITERATIONS = 10
 
-_TOO_OLD = "steps need feature level 12; upgrade all nodes to version 0.8.0"
 _TOO_FULL = "steps cannot begin until other jobs have finished, because the memory is full"
 _INTERRUPTED = (
     "it was cancelled, so the task cannot go on; put a timeout inside the step, or pass it to "
@@ -192,13 +191,15 @@ class AttemptJournal:
             if isinstance(error, Snooze) or (self._error is None and self._is_final(error)):
                 return error
             raise
+        if self._attempt is not None and not self._attempt.can_succeed:
+            return Snooze(0)
         await self._save(names.STEP + name, body, monotonic() - began_s)
         return None
 
     def _is_final(self, error: Exception) -> bool:
         if isinstance(error, Bury | ResultGone):
             return isinstance(error, DeadLetter)
-        return bool(self._job.is_last_attempt) or not self._may_retry(error)
+        return self._job.is_last_attempt or not self._may_retry(error)
 
     async def wait(self, name: str, timeout_s: float, is_sleep: bool) -> bytes:
         """Return the value of a signal, or b"" after the timeout."""
@@ -269,7 +270,7 @@ class AttemptJournal:
                 wait = _Wait(monotonic() + _POLL_S, wait.name)
             else:
                 if end.result_gone:
-                    raise ResultGone(f"the child is done, but has no result: {end.error}")
+                    raise ResultGone(f"the child is done, but {end.error}")
                 return end
         await self._save_seen()
         return wait
@@ -322,8 +323,7 @@ class AttemptJournal:
         if self._reservation.job.checkpoints is None:
             if job.is_last_attempt and not job.attempts:  # a postponement would be its only attempt
                 return partial(Snooze, _POLL_S)
-            reason = _TOO_OLD if job.created_at is None else _TOO_FULL
-            return partial(checkpoints.postpone, job.key, reason)
+            return partial(checkpoints.postpone, job.key, _TOO_FULL)
         is_stopping = self._has_advanced and self._attempt is not None and self._attempt.is_stopping
         return partial(Snooze, 0) if is_stopping or job.lost or job.cancelled else None
 

@@ -3,17 +3,30 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, NamedTuple
 
-from raftd.client import Duration, Key, RaftdError, Successor, UniquePutResult, internal
+from raftd.client import (
+    AsyncClient,
+    Client,
+    Duration,
+    Key,
+    RaftdError,
+    Successor,
+    UniquePutResult,
+    internal,
+)
 from raftd.client.calls import puts as put_calls
 from raftd.client.calls.arguments import positive_milliseconds
 from raftd.client.calls.base import Call
 from raftd.client.calls.put_options import AllOptions, JobOptions, KeyedOptions, UniqueOptions
 from raftd.client.calls.tracing import trace_put
 from raftd.tasks.clients import SharedClients
+from raftd.tasks.initial_policy import InitialPolicy
+from raftd.tasks.journal import current_step
+from raftd.work.integrations.transactions import Transaction, call_after_commits, find_transactions
 
 
 class UsingOptions(UniqueOptions, total=False):
@@ -29,6 +42,8 @@ class UsingOptions(UniqueOptions, total=False):
 
 _REQUIRE_UNIQUE = UniqueOptions.__optional_keys__ - KeyedOptions.__optional_keys__
 _SUCCESSOR_OPTIONS = JobOptions.__optional_keys__ | {"parent"}
+#: The options that have had their effect when a put has found the running job under its unique key.
+_SENT_ONCE = "key", "replace", "max_delay"
 
 
 class Put(NamedTuple):
@@ -38,6 +53,20 @@ class Put(NamedTuple):
     tube: str
     body: bytes
     options: UsingOptions
+    policy: InitialPolicy
+
+    async def find_client(self) -> AsyncClient:
+        """Return the client for this put, which first stores the task's policy if there is none."""
+        client = await self.clients.find_async()
+        if call := self.policy.prepare_put(client):
+            await internal.call_async(client, call)
+        return client
+
+    def find_client_sync(self) -> Client:
+        client = self.clients.find()
+        if call := self.policy.prepare_put(client):
+            internal.call(client, call)
+        return client
 
     def check(self) -> Put:
         """Raise TypeError if `unique` is missing. `using` cannot, as a later call can add it."""
@@ -60,26 +89,10 @@ class Put(NamedTuple):
         return self.options.keys() <= _SUCCESSOR_OPTIONS
 
     def to_successor(self) -> Successor:
-        options: Any = self.options
+        options: Any = {
+            name: value for name, value in self.options.items() if name not in _SENT_ONCE
+        }
         return Successor(self.tube, self.body, **options)
-
-
-async def send(puts: list[Put]) -> None:
-    """Put jobs without waiting for each other's commits. Raises the first error."""
-    calls = [(await put.clients.find_async(), put.to_call()) for put in puts]
-    replies = (internal.call_async(client, call) for client, call in calls)
-    _raise_first_error(await asyncio.gather(*replies, return_exceptions=True))
-
-
-def send_sync(puts: list[Put]) -> None:
-    _raise_first_error(internal.call_all([(put.clients.find(), put.to_call()) for put in puts]))
-
-
-def _raise_first_error(outcomes: list[Any]) -> None:
-    if errors := [outcome for outcome in outcomes if isinstance(outcome, BaseException)]:
-        if (stored := len(outcomes) - len(errors)) and isinstance(errors[0], RaftdError):
-            errors[0].add_note(f"{stored} of the {len(outcomes)} jobs of the batch have been put.")
-        raise errors[0]
 
 
 _innermost: ContextVar[Block | None] = ContextVar("raftd_block", default=None)
@@ -94,17 +107,47 @@ class Block:
     def __init__(self) -> None:
         self.puts: list[Put] = []
         self.has_ended = False
+        #: The step in which the block has begun, or "".
+        self.step = current_step.get()
+        self._outer = _innermost.get()
+        #: The transactions around the running task. They are those of a test, and never commit.
+        self._ignored: list[Transaction] = self._outer._ignored if self._outer else []
 
-    def add(self, puts: Iterable[Put]) -> None:
+    def add(self, puts: list[Put]) -> None:
         self.puts += puts
 
-    @property
-    def takes_over(self) -> bool:
-        """Whether this block receives the jobs of an inner batch that ends now."""
-        return not self.has_ended
+    def add_on_commit(self, put: Put) -> None:
+        """Add a job now, or when the transactions of Django that are open now have committed."""
+        call_after_commits(self._find_transactions(), partial(self.add, [put]))
+
+    async def send(self, puts: list[Put]) -> None:
+        """Put jobs without waiting for each other's commits. Raises the first error."""
+        calls = [(await put.find_client(), put.to_call()) for put in puts]
+        replies = (internal.call_async(client, call) for client, call in calls)
+        self._check(puts, await asyncio.gather(*replies, return_exceptions=True))
+
+    def send_sync(self, puts: list[Put]) -> None:
+        calls = [(put.find_client_sync(), put.to_call()) for put in puts]
+        self._check(puts, internal.call_all(calls))
+
+    def _check(self, puts: list[Put], outcomes: list[Any]) -> None:
+        if errors := [outcome for outcome in outcomes if isinstance(outcome, BaseException)]:
+            if (stored := len(outcomes) - len(errors)) and isinstance(errors[0], RaftdError):
+                errors[0].add_note(f"{stored} of the {len(puts)} jobs of the batch have been put.")
+            raise errors[0]
+        for put, outcome in zip(puts, outcomes, strict=True):
+            if not outcome.is_new:
+                self.duplicate_found(put, outcome.id)
+
+    def duplicate_found(self, put: Put, id: int) -> None:
+        """Tell the running task, if any, that a put has created no job because of the job `id`."""
+        if self._outer is not None:
+            self._outer.duplicate_found(put, id)
+
+    def _find_transactions(self) -> list[Transaction]:
+        return [each for each in find_transactions() if each not in self._ignored]
 
     def _open(self) -> None:
-        self._outer = _innermost.get()
         _innermost.set(self)
 
     def _close(self) -> None:
@@ -128,28 +171,48 @@ def find_block() -> Block:
     return block
 
 
-class Batch(Block):
+class _BatchBlock(Block):
+    """One use of a `Batch`. It outlives its block if a transaction commits later."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        #: The receiver of the jobs that are committed after the others have left this block.
+        self._forward: Callable[[list[Put]], object] | None = None
+        self._open()
+
+    def add(self, puts: list[Put]) -> None:
+        (self._forward or super().add)(puts)
+
+    def end(self, has_failed: bool) -> list[Put]:
+        """End the block, and return the jobs to put now."""
+        self._close()
+        outer = self._outer
+        if has_failed:
+            return []
+        # A later attempt skips a step, so the jobs of a step cannot wait for a batch around it.
+        if isinstance(outer, _BatchBlock) and not outer.has_ended and outer.step == self.step:
+            self._forward = outer.add
+            outer.add(self.puts)
+            return []
+        if transactions := self._find_transactions():
+            # Django calls this after the callbacks that add the jobs.
+            call_after_commits(transactions, partial(self.send_sync, self.puts))
+            return []
+        self._forward = self.send_sync  # async code cannot see the transaction of its caller
+        return self.puts
+
+
+class Batch:
     """The context manager of `App.batch`, for `with` and `async with`."""
 
     def __enter__(self) -> None:
-        self.puts, self.has_ended = [], False
-        self._open()
+        self._block = _BatchBlock()
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        send_sync(self._take_puts(has_failed=kind is not None))
+        self._block.send_sync(self._block.end(has_failed=kind is not None))
 
     async def __aenter__(self) -> None:
         self.__enter__()
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        await send(self._take_puts(has_failed=kind is not None))
-
-    def _take_puts(self, has_failed: bool) -> list[Put]:
-        """End the block, and return the jobs to put now. An enclosing block takes them over."""
-        self._close()
-        if has_failed:
-            return []
-        if self._outer is None or not self._outer.takes_over:
-            return self.puts
-        self._outer.add(self.puts)
-        return []
+        await self._block.send(self._block.end(has_failed=kind is not None))

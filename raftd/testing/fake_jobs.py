@@ -16,12 +16,13 @@ from raftd.client.calls.arguments import Body
 from raftd.client.calls.base import Call, T
 from raftd.client.calls.puts import PRIORITY, TTR_MS
 from raftd.client.core.reservations import Reservation, lost_reservation
-from raftd.client.errors import Refused
+from raftd.client.errors import Refused, ResultGone
 from raftd.client.results import HasBody, JobResult
 from raftd.client.retry import Duration
 from raftd.client.verdicts import is_failure
-from raftd.schema import operations as o
-from raftd.schema import replies as r
+from raftd.protocol.schema import operations as o
+from raftd.protocol.schema import replies as r
+from raftd.protocol.wire.client import ChildResultsRequest
 from raftd.work.outcome import OutcomeName
 
 #: The outcome of a job after each operation that finishes it.
@@ -61,10 +62,14 @@ class _RecordingClient:
         self.operation: o.Operation | None = None
         self.siblings: list[FakePut] = []
         self.child_results: list[JobResult] = []
+        #: The number of children that have ended without success.
+        self.failures = 0
 
     def apply(self, call: Call[object]) -> object:
         """Record a call, and return its result."""
         if callable(call.operation):  # the only read of a job
+            if self.failures and cast(ChildResultsRequest, call.operation(0)).requires_all:
+                raise ResultGone(f"{self.failures} of the children have ended without success")
             return self.child_results, None
         reservation, operation = call.reservation, cast(o.Operation, call.operation)
         if isinstance(operation, o.Put):
@@ -103,6 +108,8 @@ class _Fake:
         self._record = job
         self._recorder = _RecordingClient()
         self._recorder.child_results += child_results
+        if job.children is not None:
+            self._recorder.failures = job.children.total - job.children.done
         self._reservation = Reservation(job, (job.id, job.token), None, 0)
         cast(Any, super()).__init__(self._recorder, self._reservation)  # Job or AsyncJob
 
@@ -208,7 +215,7 @@ def make_job(
         id=number if id is None else id,
         token=number,
         tube=arguments.tube(tube),
-        body=b"" if body is None and json is UNSET else arguments.body("body", body, json),
+        body=b"" if body is None and json is UNSET else bytes(arguments.body("body", body, json)),
         pri=PRIORITY,
         ttr_ms=TTR_MS,
         failures=attempts,
@@ -220,6 +227,7 @@ def make_job(
         children=counts,
         created_ms=round((created_at or datetime.now()).timestamp() * 1000),
         is_last_attempt=is_last_attempt,
+        traits=arguments.traits(body),
     )
     return FakeJob(job, results)
 

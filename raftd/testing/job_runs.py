@@ -22,9 +22,9 @@ from raftd.client.blocking import Client, Job
 from raftd.client.calls.attempts import current_attempt
 from raftd.client.calls.base import Call, T
 from raftd.client.verdicts import VERDICTS
-from raftd.errors import RaftdError
-from raftd.limits import MIN_ENDLESS_PAUSE_MS
-from raftd.schema.checkpoint_names import DEADLINE, SIGNAL, split_name
+from raftd.common.errors import RaftdError
+from raftd.common.limits import MIN_ENDLESS_PAUSE_MS
+from raftd.protocol.schema.checkpoint_names import DEADLINE, SIGNAL, split_name
 from raftd.tasks import App
 from raftd.testing.fake_jobs import OUTCOMES
 from raftd.work.bridge import BridgedJob

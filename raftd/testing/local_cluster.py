@@ -19,10 +19,10 @@ from typing import Any, Self, TypeVar
 
 import yaml
 
-from raftd.client.tls import TlsFiles
 from raftd.common import exit_signals
-from raftd.errors import LocalError, NoReply
-from raftd.system import IS_LINUX
+from raftd.common.errors import LocalError, NoReply
+from raftd.common.system import IS_LINUX
+from raftd.protocol.connection.tls import TlsFiles
 from raftd.testing.node_stats import fetch_stats
 
 #: Command that runs twistd with this Python interpreter.

@@ -5,9 +5,9 @@ from __future__ import annotations
 import socket
 import time
 
-from raftd.client.admin_connection import NoReply
-from raftd.client.tls import TlsFiles, describe_connection_error, open_connection
 from raftd.common.reporting import printable
+from raftd.protocol.connection.admin import NoReply
+from raftd.protocol.connection.tls import TlsFiles, describe_connection_error, open_connection
 
 _MAX_REPLY_BYTES = 64 << 10
 _WRONG_PROTOCOL = "the server does not use the beanstalkd protocol"

@@ -9,11 +9,11 @@ from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
 
-from raftd.client.admin_connection import AdminConnection
 from raftd.client.blocking import Client
-from raftd.errors import RaftdError
+from raftd.common.errors import RaftdError
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.wire import client as w
 from raftd.testing.local_cluster import LocalCluster, wait_for
-from raftd.wire import client as w
 
 _TIMEOUT_S = 20.0
 #: A metric without labels.

@@ -17,21 +17,21 @@ runner sends an outcome itself, before the next function can block or crash the 
 
 Invariants:
 
-- A job is deleted only after its function has returned, unless the function deletes it. If the
-  outcome cannot be reported, the job may run again.
-- An unexpected exception in the function or its tasks fails that job once, and affects no other
-  job. This includes SystemExit, and a cancellation that the worker has not requested.
-- A return value that cannot be stored does not fail the job.
+- A job is deleted only after its function has returned and its background puts are stored, unless
+  the function deletes it. If the outcome cannot be reported, the job may run again.
+- An unexpected exception in the function or its tasks, even SystemExit or a cancellation, fails
+  that job once, and affects no other job. A return value that cannot be stored does not fail it.
+- After a time limit or a cancellation, a job stays reserved until its function or process ends.
 - Only a stopping worker releases the job of a running function without counting a failed attempt.
 
 Read `outcome.py` for one attempt, `lifecycle.py` for its states, and then the modules above.
-`reserving/` supplies the jobs until a process has reached its limits, and `stuck_calls.py` tracks
-functions that do not return. `startup/` starts a worker, usually under `supervisor.py`, which
-replaces retired and frozen processes (`heartbeat.py`). `integrations/` serves other software.
+`reserving/` supplies the jobs until a process has reached its limits. `startup/` starts a worker,
+usually under `supervisor.py`, which replaces retired, stuck and frozen processes (`heartbeat.py`).
+`integrations/` serves other software.
 """
 
 from __future__ import annotations
 
-from raftd.client.verdicts import Bury, Dead, DeadLetter, Retry, Snooze
+from raftd.client.verdicts import Bury, DeadLetter, Retry, Snooze
 
-__all__ = ["Bury", "Dead", "DeadLetter", "Retry", "Snooze"]
+__all__ = ["Bury", "DeadLetter", "Retry", "Snooze"]

@@ -18,7 +18,7 @@ from raftd.client.asynchronous import AsyncClient, AsyncJob
 from raftd.client.blocking import Job
 from raftd.client.calls.base import Call, T
 from raftd.client.core.reservations import notify
-from raftd.errors import RaftdError
+from raftd.common.errors import RaftdError
 from raftd.work.runners.awaits import must_be_awaited, watch
 
 _ADVICE = "in an `async def` handler, await the methods of the job"
@@ -58,8 +58,6 @@ class BridgedJob(AsyncJob):
             call()
         else:
             self._on_lost.append(call)
-
-    when_lost = on_lost
 
     def on_cancelled(self, call: Callable[[], object]) -> None:
         if self.cancelled:

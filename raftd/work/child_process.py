@@ -14,8 +14,8 @@ from typing import NoReturn
 
 from raftd.client import Client, internal
 from raftd.common.exit_signals import STOP_SIGNALS
-from raftd.system import IS_LINUX
-from raftd.system.processes import signal_at_death_of_parent
+from raftd.common.system import IS_LINUX
+from raftd.common.system.processes import signal_at_death_of_parent
 from raftd.work.commands.guard import Guard
 from raftd.work.control import start_daemon
 from raftd.work.heartbeat import Heartbeat

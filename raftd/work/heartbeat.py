@@ -7,6 +7,7 @@ a time limit nor report the problem. Each call is therefore recorded before it b
 from __future__ import annotations
 
 import mmap
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from math import inf
@@ -93,10 +94,10 @@ class Heartbeat:
         self._memory[_HAS_RUN_JOBS] = True
 
     def remove_call(self, attempt: Attempt) -> None:
-        """Remove a call that has returned or was abandoned."""
-        offset = self._offsets.pop(attempt)
-        _CALL.pack_into(self._memory, offset, 0, 0, 0, b"")
-        self._free_offsets.append(offset)
+        """Remove a call, unless it has been removed."""
+        if offset := self._offsets.pop(attempt, 0):
+            _CALL.pack_into(self._memory, offset, 0, 0, 0, b"")
+            self._free_offsets.append(offset)
 
     # -- the supervisor -----------------------------------------------------------------------
 
@@ -151,7 +152,12 @@ class Heartbeat:
         if not self.has_loaded:
             return self.earlier_failures
         calls = _CALL.iter_unpack(self._memory[_HEADER_BYTES:])
-        return [Failure(id, tube.decode(), n + 1, error) for id, _, n, tube in calls if id]
+        overdue, now_s = f"the time limit was exceeded, and {error}", time.monotonic()
+        return [
+            Failure(id, tube.decode(), failures + 1, overdue if end_s <= now_s else error)
+            for id, end_s, failures, tube in calls
+            if id
+        ]
 
 
 class FreezeDetector:

@@ -1,7 +1,7 @@
 """The states of a worker's attempts, from the arrival of a job until its outcome is logged.
 
-A runner reports an attempt when its function ends, and the control thread when it abandons the
-function or the worker stops. Both go through `Lifecycle`, which lets only one of them succeed.
+A runner reports an attempt when its function ends, and the control thread when the event loop hangs
+or the worker stops. Both go through `Lifecycle`, which lets only one of them succeed.
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ import threading
 from enum import IntEnum, auto
 from functools import partial
 
-from raftd.client import Client
+from raftd.client import Client, internal
 from raftd.client.brokers.death_log import DeathLog, Failure
-from raftd.errors import RaftdError
+from raftd.common.errors import RaftdError
 from raftd.work.control import ControlLoop
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.integrations import tracker
@@ -20,7 +20,7 @@ from raftd.work.options import WorkOptions, log
 from raftd.work.outcome import Attempt
 from raftd.work.reserving.source import JobSource
 from raftd.work.runners.log_writer import LogRunner
-from raftd.work.stuck_calls import AbandonedCalls
+from raftd.work.stuck_calls import RESTART_ADVICE, CallRunner, format_stack
 
 #: Number of outcomes waiting to be logged at which the worker takes no further jobs.
 _MAX_UNLOGGED = 1_000
@@ -34,7 +34,9 @@ class Phase(IntEnum):
     RUNNING = auto()
     #: The function must end within the stop timeout, after a time limit or a cancellation.
     STOPPING = auto()
-    #: The function has ended, was abandoned or will not begin. The outcome awaits its commit.
+    #: The function has resisted its interruption. The job stays reserved until the process ends.
+    STUCK = auto()
+    #: The function has ended or will not begin. The outcome awaits its commit.
     REPORTING = auto()
 
 
@@ -43,7 +45,8 @@ class Phase(IntEnum):
 _TRANSITIONS = {
     Phase.RUNNING: (Phase.WAITING,),
     Phase.STOPPING: (Phase.RUNNING,),
-    Phase.REPORTING: (Phase.WAITING, Phase.RUNNING, Phase.STOPPING),
+    Phase.STUCK: (Phase.RUNNING, Phase.STOPPING),
+    Phase.REPORTING: (Phase.WAITING, Phase.RUNNING, Phase.STOPPING, Phase.STUCK),
 }
 
 
@@ -61,7 +64,8 @@ class Lifecycle:
         self.options = options
         self.control = control
         self.source = JobSource(client, options, heartbeat)
-        self.abandoned = AbandonedCalls(options.stop_timeout_s)
+        #: Whether a function cannot be stopped, or blocks the event loop or a whole thread pool.
+        self.needs_restart = False
         #: Exceptions that have ended a runner. The control thread raises the first.
         self.errors: list[BaseException] = []
         self._heartbeat = heartbeat
@@ -83,6 +87,10 @@ class Lifecycle:
 
     def find(self, *phases: Phase) -> list[Attempt]:
         return [attempt for attempt, phase in self._phases.copy().items() if phase in phases]
+
+    def count_unstuck(self) -> int:
+        """Count the attempts for which a stopping worker waits."""
+        return sum(phase is not Phase.STUCK for phase in self._phases.copy().values())
 
     def find_tasks(self) -> list[Attempt]:
         """Return the attempts whose `async def` functions are running."""
@@ -114,7 +122,7 @@ class Lifecycle:
         return False
 
     def end(self, attempt: Attempt, has_returned: bool = True) -> bool:
-        """Report an attempt that has ended or is abandoned. Return False if this is too late."""
+        """Report an attempt whose function has ended or hangs. Return False if this is too late."""
         if has_moved := self.move(attempt, Phase.REPORTING):
             attempt.conclude(self.options.retry_delay_s, has_returned)
             if self.options.log_tracebacks and attempt.outcome.name == "failed":
@@ -127,6 +135,22 @@ class Lifecycle:
         if self.move(attempt, Phase.REPORTING):
             attempt.give_up()
             self._report(attempt)
+
+    def abandon(self, attempt: Attempt, runner: CallRunner) -> None:
+        """Replace the process to end a function, if that is still running in `runner`."""
+        attempt.state.is_late = True
+        if self.move(attempt, Phase.STUCK):
+            detail = f"the function has not ended after {attempt.stop_reason}"
+            log.warning("%s\n%s", attempt.describe("stuck", detail), format_stack(runner))
+            if attempt.job.cancelled:  # the next process must not log it as dead
+                self._heartbeat.remove_call(attempt)
+            self._heartbeat.retire()  # the replacement can use the other slots meanwhile
+            self.request_restart("a function cannot be stopped")
+
+    def request_restart(self, reason: str) -> None:
+        if not self.needs_restart:
+            self.needs_restart = True
+            log.error("%s; %s", reason, RESTART_ADVICE)
 
     def stop(self) -> None:
         """Take no further jobs, and release the jobs whose functions have not begun."""
@@ -158,6 +182,9 @@ class Lifecycle:
             self.control.post(self._log_writer.post, self.source.free_slot)
 
     def _send(self, attempt: Attempt) -> None:
+        if attempt.job.timed_out:
+            self._fail_overdue(attempt)
+            return
         on_reply = partial(self.control.post, self._outcome_reported, attempt)
         if (is_held := attempt.job.is_held) and not attempt.room_wait:
             attempt.reservation.repeats_delete = True
@@ -174,7 +201,21 @@ class Lifecycle:
             self.control.call_later(attempt.delete_rejected(problem), self._send, attempt)
         elif attempt.drop_result(problem):
             attempt.job.delete(wait=False)
-        elif self._phases.pop(attempt, None):
+        elif attempt.job.timed_out:
+            self._fail_overdue(attempt)
+        else:
+            self._finish(attempt, problem)
+
+    def _fail_overdue(self, attempt: Attempt) -> None:
+        on_reply = partial(self.control.post, self._timeout_reported, attempt)
+        internal.fail_overdue(attempt.job, attempt.traceback, on_reply)
+
+    def _timeout_reported(self, attempt: Attempt, reply: object) -> None:
+        self._finish(attempt, None)  # if the report is lost, the cluster fails the attempt itself
+
+    def _finish(self, attempt: Attempt, problem: RaftdError | None) -> None:
+        """Log an attempt, and forget it."""
+        if self._phases.pop(attempt, None):
             has_slot = attempt.logged_error is not None
             log_outcome = partial(attempt.log_outcome, problem)
             if attempt.context.run(log_outcome) if attempt.context else log_outcome():
@@ -192,6 +233,9 @@ class Lifecycle:
     def log_unfinished(self, has_session_ended: bool) -> None:
         """Log the open attempts at the exit. The end of the session releases the reserved jobs."""
         for attempt, phase in self._phases.copy().items():
+            if phase is not Phase.REPORTING and attempt.stop_reason:
+                attempt.warn(f"ends with its process after {attempt.stop_reason}")
+                continue
             if phase is not Phase.REPORTING:
                 attempt.give_up()
             if attempt.is_given_up or attempt.room_wait:

@@ -7,7 +7,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from inspect import iscoroutinefunction
 from typing import Any, NoReturn
 
@@ -16,7 +16,7 @@ import msgspec
 from raftd.work.integrations import tracker
 
 log = logging.getLogger("raftd.work")
-LOGGERS = ("raftd.work", "raftd.client", "raftd.django")
+LOGGERS = ("raftd.work", "raftd.client")
 
 #: How long a worker keeps trying to report a result while no node is reachable. The timeout is
 #: generous because the job runs again if its result is never reported.
@@ -30,6 +30,13 @@ _FLUSH_TIMEOUT_S = 5.0
 JobFunction = Callable[[Any], Any]
 #: The function of each tube.
 Functions = Mapping[str, JobFunction]
+#: Returns the block around each call of application code in a thread. Its arguments are whether the
+#: thread is the only one of its pool, and whether several running jobs share it.
+CallHook = Callable[[bool, bool], AbstractContextManager[None]]
+
+
+def no_hook(is_only_thread: bool, is_shared: bool) -> AbstractContextManager[None]:
+    return nullcontext()
 
 
 class WorkOptions(msgspec.Struct, frozen=True):

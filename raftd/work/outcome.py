@@ -11,7 +11,7 @@ import logging
 import threading
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import Context
 from math import inf
 from types import NoneType
@@ -26,15 +26,21 @@ from raftd.client.calls import arguments
 from raftd.client.calls.attempts import RequestWait, TaskAttempt, current_attempt
 from raftd.client.calls.tracing import ProcessSpan
 from raftd.client.calls.workflows import SUCCESSORS_REJECTED
-from raftd.client.core.reservations import lost_reservation
+from raftd.client.core.reservations import describe_time_limit, lost_reservation
 from raftd.client.errors import NO_ROOM_ERRORS, LostReservation, Refused, ResultGone, describe_error
 from raftd.client.verdicts import Bury, DeadLetter, Retry, Snooze, Suspended, limit_delay_s
+from raftd.common.errors import RaftdError
 from raftd.common.json_values import encode_json
 from raftd.common.reporting import printable
-from raftd.errors import RaftdError
 from raftd.work.integrations import tracker
 from raftd.work.options import JobFunction, log
-from raftd.work.runners.awaits import Unawaited, find_missing_await, let_tasks_start, unawaited
+from raftd.work.runners.awaits import (
+    Unawaited,
+    find_missing_await,
+    finish_background_puts,
+    unawaited,
+)
+from raftd.work.runners.interruption import InterruptibleCall
 from raftd.work.tracebacks import explain_wrong_retry, remove_own_frames
 
 OutcomeName = Literal[
@@ -44,10 +50,8 @@ OutcomeName = Literal[
 #: The outcomes that have no error.
 _HARMLESS = "done", "snoozed", "suspended", "cancelled"
 
-#: Tubes for which a dropped result was logged as a warning. A function can return a value by
-#: accident, so further results are logged at the level of their jobs.
-_warned_tubes: set[str] = set()
 _PLAIN_VALUES = bytes, str, dict, NoneType
+_NO_BLOCK = nullcontext()
 _HUNG_LOOP = "the function has blocked the event loop for too long"
 #: The cluster does not distinguish these causes. A command is another client.
 _LOST = "the reservation has expired, or was ended with the job's token"
@@ -91,8 +95,23 @@ class FunctionAttempt(TaskAttempt):
         self.job = job
         #: Whether the worker is stopping, so that the function should end after its current step.
         self.is_stopping = False
+        #: Whether the function has outlasted the stop timeout or the grace period.
+        self.is_late = False
+        self.has_ended = False
         #: The step whose exception has ended the attempt.
         self.failed_step = ""
+        #: Why the return value is not stored.
+        self.result_problem = ""
+
+    @property
+    def can_succeed(self) -> bool:
+        """Whether a return still counts. Otherwise, the function may have given up halfway."""
+        return not (self.is_late or self.job.timed_out)
+
+    def drop_result(self, cause: internal.UnsentResult, problem: BaseException) -> None:
+        """Let the job be done without its result. Its readers learn the `cause`."""
+        internal.find_reservation(self.job).unsent = cause
+        self.result_problem = describe_error(problem)
 
 
 class Attempt:
@@ -111,13 +130,14 @@ class Attempt:
         #: The exception whose traceback `log_outcome` logs.
         self.logged_error: BaseException | None = None
         self.outcome = AttemptOutcome("failed")
-        self._traceback = ""
+        self.traceback = ""
         #: The task of an `async def` function, while that function runs.
         self.task: asyncio.Task[object] | None = None
         #: The variables of a function that has ended, for the filters of the log.
         self.context: Context | None = None
         #: The thread of an ordinary function.
         self.thread: threading.Thread | None = None
+        self.thread_call = InterruptibleCall()
         self._began_s: float | None = None
         self._ended_s: float | None = None
         #: The time at which the time limit expires, once the function has begun.
@@ -125,8 +145,6 @@ class Attempt:
         #: Whether the job is released because the worker has interrupted the attempt.
         self.is_given_up = False
         self._result = b""
-        #: Why the return value is not stored.
-        self._result_problem = ""
         #: Whether the function has finished the job, even if it has raised an exception since.
         self.is_job_finished = False
         #: Whether the error tracker has reported the failure of the function.
@@ -148,17 +166,17 @@ class Attempt:
 
     @property
     def stop_reason(self) -> str:
-        """Why the function must return, or "". The cluster times only jobs that are reserved."""
+        """Why the function must return, or "". The client times only jobs that are reserved."""
         if self.job.timed_out or (self.is_overdue and not self.job.is_held):
             return "the time limit"
         return "the cancellation" if self.job.cancelled else ""
 
-    def call(self, function: JobFunction) -> None:
-        with self, ProcessSpan(self.job):
-            self.value = check_value(function(self.job))
+    def call(self, function: JobFunction, block: AbstractContextManager[None] = _NO_BLOCK) -> None:
+        with self, ProcessSpan(self.job), block:
+            self.value = check_value(self.thread_call.run(function, self.job))
 
-    def __enter__(self) -> Unawaited:
-        """Start the clock for the call of the function, and return its unawaited calls.
+    def __enter__(self) -> None:
+        """Start the clock for the call of the function.
 
         The limit must not start earlier, because another function can block the event loop.
         """
@@ -167,21 +185,21 @@ class Attempt:
             self.limit_s = self._began_s + time_limit_s
             self._on_limit(self)
             self.job.start()
-        pending: Unawaited = {}
+        pending = Unawaited()
         previous, outer = current_attempt.set(self.state), unawaited.set(pending)
         on_end = tracker.current.attempt_started(self.job) if tracker.current else None
         self._call_state = pending, previous, outer, on_end
-        return pending
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
         """Record any exception of the function: sys.exit() fails the job, not the worker."""
         pending, previous, outer, on_end = self._call_state
+        self.state.has_ended = True
         del self._call_state
         if error is not None:
             self.error = remove_own_frames(explain_wrong_retry(error))
         if pending and (mistake := find_missing_await(pending)) and self.error is None:
             self.error = mistake
-        if on_end is not None:  # the outcome of an abandoned function is ignored
+        if on_end is not None:  # the outcome is ignored if the worker has already reported one
             self.is_tracked = on_end(self.error if self._ended_s is None else None)
         unawaited.reset(outer)
         current_attempt.reset(previous)
@@ -199,7 +217,7 @@ class Attempt:
 
         self.task = asyncio.current_task()
         # The context cannot be restored if the garbage collector closes an abandoned task.
-        with suppress(ValueError), self as pending:
+        with suppress(ValueError), self:
             job.on_lost(stop)
             job.on_cancelled(stop)
             if job.lost or job.cancelled:
@@ -208,8 +226,7 @@ class Attempt:
                 value = await function(job)
                 is_coroutine = type(value) not in _PLAIN_VALUES and isinstance(value, Coroutine)
                 self.value = check_value(value) if is_coroutine else value
-                if pending:
-                    await let_tasks_start(pending)
+                await finish_background_puts()
         running = self.task = None  # the job's callbacks must not keep a reference cycle
 
     def interrupt(self, message: str | None = None) -> None:
@@ -227,16 +244,18 @@ class Attempt:
         """Determine the outcome.
 
         `retry_delay_s` applies if the error does not specify a delay. None selects the cluster's
-        default backoff.
+        default backoff. A function that has not returned is blocking the event loop.
         """
         self._ended_s, job = time.monotonic(), self.job
-        is_success = has_returned and self.error is None
+        if retry_delay_s is None:
+            retry_delay_s = self.reservation.default_delay_s
+        is_success = has_returned and self.error is None and not self.state.is_late
         self.is_job_finished = not job.is_held and not job.lost
         if self.error is None and self.is_job_finished:
             self.outcome = AttemptOutcome("done")
         elif job.cancelled and (job.timed_out or not is_success):
             self.outcome = AttemptOutcome("cancelled")
-        elif job.timed_out or (not has_returned and self.is_overdue):
+        elif job.timed_out or ((self.state.is_late or not has_returned) and self.is_overdue):
             self._time_limit_exceeded()
         elif not has_returned:
             self.outcome = AttemptOutcome("failed", _HUNG_LOOP, retry_delay_s, unless_backoff=True)
@@ -246,12 +265,15 @@ class Attempt:
             )
         else:
             self.outcome = _determine_outcome(self.error, retry_delay_s)
-            if self.value is not None:
+            if self.value is not None and self.error is None:
                 self._encode_result()
         if self.reservation.lacks_room and self.outcome.name == "failed" and not job.timed_out:
             self.outcome = msgspec.structs.replace(self.outcome, name="postponed")
+        is_last = job.attempts + 1 >= (self.reservation.default_max_attempts or inf)
+        if is_last and self.outcome.name == "failed" and not job.timed_out:
+            self.outcome = AttemptOutcome("dead-lettered", self.outcome.error)
         if self.outcome.name not in _HARMLESS and self.outcome.suspension is None:
-            self._traceback = self._format_traceback()
+            self.traceback = self._format_traceback()
             error = describe_error(self.outcome.error)
             if step := self.state.failed_step:
                 error = internal.checkpoint_names.to_step_error(step, error)
@@ -262,8 +284,7 @@ class Attempt:
         self.value = self.error = self.state.error = None
 
     def _time_limit_exceeded(self) -> None:
-        error = f"the time limit of {self.job.time_limit:g} s was exceeded"
-        self.outcome = AttemptOutcome("failed", error)
+        self.outcome = AttemptOutcome("failed", describe_time_limit(self.reservation.job))
 
     def _encode_result(self) -> None:
         try:
@@ -274,7 +295,7 @@ class Attempt:
             else:
                 self._result = encode_json(self.value)
         except BaseException as problem:  # encoding can run application code
-            self._result_problem = describe_error(problem)
+            self.state.drop_result("unconvertible", problem)
 
     def report(self, wait: bool) -> None:
         """Report the outcome, unless the function has finished the job. Raises RaftdError."""
@@ -293,16 +314,16 @@ class Attempt:
             case "snoozed" | "cancelled":  # the cluster removes a cancelled job on its release
                 job.release(wait=wait)
             case "dead-lettered":
-                job.dead_letter(outcome.error, traceback=self._traceback, wait=wait)
+                job.dead_letter(outcome.error, traceback=self.traceback, wait=wait)
             case "buried":
-                job.bury(outcome.error, traceback=self._traceback, wait=wait)
+                job.bury(outcome.error, traceback=self.traceback, wait=wait)
             case "failed" | "postponed":  # the cluster knows that the successors lacked room
                 job.fail(
                     outcome.error,
                     outcome.delay_s or 0,
                     unless_backoff=outcome.unless_backoff,
                     default_backoff=outcome.delay_s is None,
-                    traceback=self._traceback,
+                    traceback=self.traceback,
                     wait=wait,
                 )
 
@@ -326,7 +347,8 @@ class Attempt:
         """Return whether the cluster has rejected the result. If so, delete the job without it."""
         if not (self._result and isinstance(problem, Refused)):
             return False
-        self._result, self._result_problem = b"", describe_error(problem)
+        self._result = b""
+        self.state.drop_result("too-large", problem)
         return True
 
     def log_outcome(self, problem: RaftdError | None) -> bool:
@@ -349,10 +371,9 @@ class Attempt:
                 self.warn(event, problem)
             return False
         level = logging.INFO if name in _HARMLESS else logging.WARNING
-        if self._result_problem and name == "done":
-            detail = f"the return value was not stored: {self._result_problem}"
-            level = logging.INFO if job.tube in _warned_tubes else logging.WARNING
-            _warned_tubes.add(job.tube)
+        if self.state.result_problem and name == "done":
+            detail = f"the return value was not stored: {self.state.result_problem}"
+            level = logging.ERROR
         if log.isEnabledFor(level):
             event = "finished by the function" if self.is_job_finished and name == "done" else name
             _log_quickly(level, self.describe(event, detail), traceback)

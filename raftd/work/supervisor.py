@@ -15,8 +15,8 @@ from types import FrameType
 
 from raftd.client.brokers.death_log import Failure
 from raftd.common.exit_signals import STOP_SIGNALS
-from raftd.system.cgroups import read_cgroup_limits
-from raftd.system.memory import PROC, measure_machine_bytes, measure_peak_bytes
+from raftd.common.system.cgroups import read_cgroup_limits
+from raftd.common.system.memory import PROC, measure_machine_bytes, measure_peak_bytes
 from raftd.work.child_process import (
     DUMP_SIGNAL,
     IMPORT_STACK_SIGNAL,

@@ -13,7 +13,7 @@ from raftd.client.core.core import Core
 from raftd.work.control import CHECK_INTERVAL_S, ControlLoop, start_daemon
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.lifecycle import Lifecycle, Phase
-from raftd.work.options import REPORT_TIMEOUT_S, Functions, WorkOptions, log
+from raftd.work.options import REPORT_TIMEOUT_S, CallHook, Functions, WorkOptions, log, no_hook
 from raftd.work.runners.log_writer import LogRunner
 from raftd.work.runners.tasks import TaskRunner
 from raftd.work.runners.threads import ThreadRunner
@@ -23,9 +23,13 @@ from raftd.work.stuck_calls import STUCK_STATUS
 #: Seconds for each step of the exit after the grace period, and after a second signal.
 _EXIT_STEP_S = 3.0
 _FORCED_EXIT_STEP_S = 0.5
+#: Seconds beyond the stop timeout and the grace period for which a job that has timed out can stay
+#: reserved. They cover the interruption of its function and all steps of the exit.
+_STOP_MARGIN_S = 30.0
 
 
-def _explain_outages(core: Core, now_s: float) -> None:
+def _configure_core(options: WorkOptions, core: Core, now_s: float) -> None:
+    core.stop_ms = round((options.stop_timeout_s + options.grace_s + _STOP_MARGIN_S) * 1000)
     core.on_outage = partial(_log_outage, core.on_outage)
 
 
@@ -49,6 +53,7 @@ class JobWorker:
         heartbeat: Heartbeat,
         loop: asyncio.AbstractEventLoop | None,
         logs_in_loop: bool = False,
+        hook: CallHook = no_hook,
     ) -> None:
         self._log_writer = LogRunner(loop if logs_in_loop else None)
         self._heartbeat = heartbeat
@@ -62,18 +67,18 @@ class JobWorker:
         self.client = Client(
             options.url, name=options.name, timeout=REPORT_TIMEOUT_S, silence_limit=inf
         )
-        internal.run_in_core(self.client, _explain_outages)
+        internal.run_in_core(self.client, partial(_configure_core, options))
         if loop is not None:  # like an AsyncClient, the loop calls the core without a thread switch
             internal.trust_main_thread(self.client)
         lifecycle = Lifecycle(self.client, options, heartbeat, control, self._log_writer)
         self._lifecycle = lifecycle
-        self._tasks = TaskRunner(lifecycle, functions, loop) if loop else None
-        self._threads = ThreadRunner(lifecycle, functions, self._tasks)
+        self._tasks = TaskRunner(lifecycle, functions, loop, hook) if loop else None
+        self._threads = ThreadRunner(lifecycle, functions, self._tasks, hook)
 
     @property
     def has_stuck_calls(self) -> bool:
         """Whether a function, a cancelled task's thread or the log can prevent a normal exit."""
-        is_stuck = self._lifecycle.abandoned.is_any_stuck or self._is_log_stalled
+        is_stuck = bool(self._lifecycle.find(Phase.STUCK)) or self._is_log_stalled
         return is_stuck or (self._tasks is not None and self._tasks.has_stuck_calls)
 
     @property
@@ -83,7 +88,7 @@ class JobWorker:
 
     @property
     def _has_failed(self) -> bool:
-        return bool(self._lifecycle.errors) or self._lifecycle.abandoned.needs_restart
+        return bool(self._lifecycle.errors) or self._lifecycle.needs_restart
 
     @property
     def _exit_step_s(self) -> float:
@@ -136,12 +141,12 @@ class JobWorker:
         lifecycle.stop()
         if (tasks := self._tasks) is not None:
             self._control.run_until(lambda: signals or not tasks.watchdog.delays_restart)
-        if lifecycle:
-            log.warning("stopping: waiting up to %g s for %d running jobs", grace_s, len(lifecycle))
-        self._control.run_until(lambda: len(signals) > 1 or not lifecycle, grace_s)
+        if count := lifecycle.count_unstuck():
+            log.warning("stopping: waiting up to %g s for %d running jobs", grace_s, count)
+        self._control.run_until(lambda: len(signals) > 1 or not lifecycle.count_unstuck(), grace_s)
         if len(signals) > 1:
             status = 128 + signals[1]
-        elif lifecycle.abandoned.needs_restart:
+        elif lifecycle.needs_restart:
             status = 1 if signals else STUCK_STATUS
         else:
             status = 1 if lifecycle else 0
@@ -153,13 +158,19 @@ class JobWorker:
         return status
 
     def _close(self) -> None:
-        """End the session, which releases the unfinished jobs, and log them."""
+        """Release the unfinished jobs, and log them."""
         self._lifecycle.source.close()
-        replies: list[bool] = []
-        # Post the reply, so that the outcomes that precede it are logged first.
-        start_daemon(lambda: self._control.post(replies.append, internal.close(self.client)))
-        self._wait_at_exit(replies)  # the client first commits the calls with `wait=False`
-        has_ended = any(replies)
+        running = self._lifecycle.find(Phase.RUNNING, Phase.STOPPING, Phase.STUCK)
+        if any(attempt.stop_reason for attempt in running):
+            # The end of the session would let these jobs end or run again before the process has
+            # ended. The cluster ends it when the connection has closed.
+            for attempt in running:
+                if not attempt.stop_reason:
+                    self._lifecycle.release(attempt)
+            self._call_at_exit(internal.flush)
+            has_ended = False
+        else:
+            has_ended = self._call_at_exit(internal.close)
         self._lifecycle.log_unfinished(has_ended)
         source = self._lifecycle.source
         self._control.run_until(lambda: not source.has_other_sessions, _FORCED_EXIT_STEP_S)
@@ -172,6 +183,14 @@ class JobWorker:
         self._control.run_until(lambda: written, _FORCED_EXIT_STEP_S)
         self._is_log_stalled = not written
         self._log_writer.close()
+
+    def _call_at_exit(self, call: Callable[[Client], bool]) -> bool:
+        """Wait for a call that follows those with `wait=False`. Return whether it has succeeded."""
+        replies: list[bool] = []
+        # Post the reply, so that the outcomes that precede it are logged first.
+        start_daemon(lambda: self._control.post(replies.append, call(self.client)))
+        self._wait_at_exit(replies)
+        return any(replies)
 
     def _wait_at_exit(self, results: list[bool]) -> None:
         """Wait for a result. Only a worker that has finished its work has unlimited time."""

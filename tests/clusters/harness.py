@@ -10,7 +10,7 @@ from typing import Self
 
 import yaml
 
-from raftd.client.tls import TlsFiles, open_connection
+from raftd.protocol.connection.tls import TlsFiles, open_connection
 from raftd.testing.local_cluster import LocalCluster, wait_for
 
 TWISTD = [str(Path(sys.executable).parent / "twistd")]

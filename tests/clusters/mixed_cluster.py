@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from raftd.client.admin_connection import AdminConnection, NoReply
+from raftd.protocol.connection.admin import AdminConnection, NoReply
+from raftd.protocol.wire.client import Status, StatusRequest
 from raftd.testing.local_cluster import LocalNode, wait_for
-from raftd.wire.client import Status, StatusRequest
 from tests.clusters.harness import ProcessCluster
 from tests.support.paths import ROOT
 

@@ -8,8 +8,8 @@ from typing import Any
 import yaml
 from cryptography import x509
 
-from raftd.client.tls import TlsFiles
-from raftd.pki.authority import new_authority, new_client, new_node, save, write
+from raftd.protocol.connection.tls import TlsFiles
+from raftd.server.pki.authority import new_authority, new_client, new_node, save, write
 from tests.clusters.harness import ProcessCluster
 
 CLUSTER = "test"

@@ -13,7 +13,7 @@ AHEAD = f"""
 import time
 real = time.time
 time.time = lambda: real() + 90
-from raftd import limits
+from raftd.common import limits
 limits.CLOCK_CHECK_S = {forks.SHORT_INTERVAL_S}
 """
 

@@ -10,9 +10,9 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.client import Client
-from raftd.lab.sim.aging import AgedHistory
+from raftd.lab.sim.aging import AgedState
 from raftd.lab.sim.plan import draw
-from raftd.storage.filesystem import RealFileSystem
+from raftd.server.storage.filesystem import RealFileSystem
 from tests.clusters.harness import ProcessCluster
 from tests.clusters.web.harness import get_metrics
 
@@ -32,7 +32,7 @@ def ask(cluster: ProcessCluster, method: str, path: str, body: object = None) ->
 
 @pytest.mark.parametrize("age", [1 << 32, 1 << 53])
 def test_all_listeners_serve_jobs_beyond_the_boundary(tmp_path, age):
-    history = AgedHistory(replace(draw(1), nodes=1, age=age), int(time.time() * 1000))
+    history = AgedState(replace(draw(1), nodes=1, age=age), int(time.time() * 1000))
     history.write_directory(RealFileSystem(), f"{tmp_path}/data/1", 1, "test")
     with ProcessCluster(tmp_path, 1) as cluster:
         line, first = cluster.client(1), history.machine.last_id + 1

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from raftd.client import AsyncClient, Client
-from raftd.client.admin_connection import AdminConnection
-from raftd.limits import MAX_SCHEDULES
+from raftd.common.limits import MAX_SCHEDULES
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.wire.client import StatusRequest
 from raftd.testing.local_cluster import wait_for
-from raftd.wire.client import StatusRequest
 from tests.clusters.harness import ProcessCluster
 from tests.clusters.speed import slowness
 from tests.clusters.web.harness import get, get_metrics
@@ -38,23 +38,28 @@ def read_statuses(cluster):
     return statuses
 
 
+def read_equal_statuses(cluster):
+    """Return None until the followers have received the last entry."""
+    statuses = read_statuses(cluster)
+    return statuses if len({status.last_index for status in statuses}) == 1 else None
+
+
 def read_cpu_s(status):
     return int(Path(f"/proc/{status.pid}/schedstat").read_text().split()[0]) / 1e9
 
 
-def set_schedules(cluster, due):
+def set_schedules(cluster, queue, due):
     """Set all schedules to the second `due` of each day, and wait for the leader to plan them."""
     schedule = {"tube": "reports", "cron": f"{due.second} {due.minute} {due.hour} * * *"}
 
     async def set_all():
-        async with AsyncClient(url(cluster), timeout=60) as queue:
+        async with AsyncClient(url(cluster), timeout=60) as writer:
             for start in range(0, MAX_SCHEDULES, 500):
                 names = (f"customer-{number}" for number in range(start, start + 500))
-                await asyncio.gather(*(queue.set_schedule(name, schedule) for name in names))
+                await asyncio.gather(*(writer.set_schedule(name, schedule) for name in names))
 
     asyncio.run(set_all())
-    with Client(url(cluster), timeout=20) as queue:
-        wait_for(lambda: all(found.next for found in queue.schedules()), 60)
+    wait_for(lambda: all(found.next for found in queue.schedules()), 60)
 
 
 def read_dashboard(cluster, node):
@@ -66,10 +71,11 @@ def read_dashboard(cluster, node):
 
 
 def test_cluster_stays_idle_and_no_listing_stalls_a_node(tmp_path):
-    with ProcessCluster(tmp_path, 3) as cluster:
+    # The client stays connected, because an entry would follow the reply to its last request.
+    with ProcessCluster(tmp_path, 3) as cluster, Client(url(cluster), timeout=20) as queue:
         leader = cluster.wait_for_followers()
-        set_schedules(cluster, datetime.now(UTC) + timedelta(hours=12))
-        before = read_statuses(cluster)
+        set_schedules(cluster, queue, datetime.now(UTC) + timedelta(hours=12))
+        before = wait_for(lambda: read_equal_statuses(cluster))
         before_s = [read_cpu_s(status) for status in before]
         time.sleep(IDLE_S)
         shares = [
@@ -98,7 +104,7 @@ def test_cluster_stays_idle_and_no_listing_stalls_a_node(tmp_path):
 def test_schedules_that_are_due_together_all_put_their_jobs(tmp_path):
     with ProcessCluster(tmp_path, 3) as cluster, Client(url(cluster), timeout=20) as queue:
         due = datetime.now(UTC) + timedelta(seconds=45)
-        set_schedules(cluster, due)
+        set_schedules(cluster, queue, due)
         assert datetime.now(UTC) < due
         wait_for(lambda: (stats := queue.stats("reports")) and stats.ready == MAX_SCHEDULES, 120)
         assert max(s.longest_work_ms for s in read_statuses(cluster)) < MAX_WORK_MS * slowness()

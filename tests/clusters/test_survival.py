@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from raftd.storage import segment_format
+from raftd.server.storage import segment_format
 from raftd.testing.local_cluster import wait_for
 from tests.clusters.harness import Closed, LineClient, ProcessCluster
 from tests.support.line_workload import LineWorkload

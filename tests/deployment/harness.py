@@ -15,8 +15,8 @@ from types import SimpleNamespace
 from click.testing import CliRunner
 
 from raftd.cli.main import main
-from raftd.client.tls import TlsFiles
-from raftd.errors import RaftdError
+from raftd.common.errors import RaftdError
+from raftd.protocol.connection.tls import TlsFiles
 from raftd.testing.local_cluster import LocalCluster
 from tools.generate_chart_files import CHART
 

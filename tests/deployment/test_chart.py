@@ -16,11 +16,11 @@ import raftd
 from raftd.cli.main import main
 from raftd.cli.security.roles import ROLES
 from raftd.cli.security.user_file import read_users
-from raftd.config import Config, check
-from raftd.limits import LIMITS
-from raftd.pki.uris import node_uri, user_uri
-from raftd.server.runtime.available_memory import scale_buffers
-from raftd.wire.policy_document import parse_document, to_policy
+from raftd.common.limits import LIMITS
+from raftd.protocol.wire.policy_document import parse_document, to_policy
+from raftd.server.config import Config, check
+from raftd.server.listeners.runtime.available_memory import scale_buffers
+from raftd.server.pki.uris import node_uri, user_uri
 from tests.support.alerts import assert_alerts
 from tests.support.paths import ROOT
 from tools.generate_chart_files import CHART, generate_base, generate_schema, helm
@@ -188,8 +188,6 @@ def test_manual_selects_the_volumes_and_secrets_of_a_release(everything):
     assert not is_deleted("pvc", selector | {"app.kubernetes.io/name": "postgresql"})
     for metadata in read_release(everything)["secrets"].values():
         assert is_deleted("secret", metadata["labels"])
-    old_labels = {"app.kubernetes.io/name": "raftd", "app.kubernetes.io/instance": "jobs"}
-    assert is_deleted("secret", old_labels)
 
 
 def test_claim_template_has_the_fields_that_argo_cd_compares(everything):

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from copy import deepcopy
 
 import pytest
 from cryptography import x509
 
-from raftd.pki.revocations import Revocations, identify
+from raftd.server.pki.revocations import Revocations, identify
 from tests.deployment.harness import LocalRelease
+from tests.releases.versions import RELEASES, find_package
+from tests.support.paths import ROOT
 
 
 @pytest.fixture
@@ -86,10 +91,20 @@ def test_other_authority_is_used_only_without_the_former_certificates(release):
 
 def test_labels_and_annotations_follow_the_values(release):
     for secret in release.secrets.values():
-        secret["metadata"]["labels"] = {"app.kubernetes.io/instance": "raftd", "foreign": "a"}
+        secret["metadata"]["labels"] = {"foreign": "a"}
     release.run_job(metadata={"labels": {"team": "a"}, "annotations": {"copy-to": "shop"}})
     assert release.secrets["authority"]["metadata"]["annotations"] == {"copy-to": "shop"}
     release.run_job(metadata={"labels": {"team": "b"}})
     for secret in release.secrets.values():
         assert secret["metadata"]["labels"] == {"foreign": "a", "team": "b"}
         assert not secret["metadata"]["annotations"]
+
+
+@pytest.mark.extended
+def test_scripts_can_be_imported_with_the_image_of_the_last_release():
+    path = os.pathsep.join(map(str, (find_package(RELEASES[-1]), ROOT / "conf/helm/files")))
+    check = "import raftd, setup; print(raftd.__version__)"
+    version = subprocess.check_output(
+        [sys.executable, "-BP", "-c", check], env=os.environ | {"PYTHONPATH": path}, text=True
+    )
+    assert version.strip() == RELEASES[-1].version

@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 import pytest
+import yaml
 
 from tests.deployment.harness import LocalRelease
 from tools.generate_chart_files import CHART
@@ -83,12 +84,13 @@ def test_without_pruning_upgrades_and_new_installations_remove_nothing(release):
 def test_pruning_removes_what_has_left_the_values_or_all_that_they_lack(release):
     before = release.list_items()
     users = {name: MISTAKE["users"][name] for name in ("shop", "guest")}
-    del release.secrets["applied"]  # as after the chart of 0.6.0
+    del release.secrets["applied"]
     release.run_job(2, prune="applied", **FIRST)
     assert release.list_items() == before
     release.run_job(3, users=users, **FIRST)
-    release.run_job(4)
-    release.run_job(5, prune="applied")
+    release.run_job(4, prune=False)
+    assert "user guest" in release.list_items()
+    release.run_job(5, prune=yaml.safe_load((CHART / "values.yaml").read_text())["prune"])
     del before["policy mail"]
     assert release.list_items() == before
     release.run_job(6, users=users)

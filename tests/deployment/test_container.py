@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from raftd import config as configuration
-from raftd.client.tls import parse_tls_files
+from raftd.protocol.connection.tls import parse_tls_files
+from raftd.server import config as configuration
 from tests.packages.work.harness import list_children
 from tests.support.paths import ROOT
 
@@ -52,6 +52,15 @@ def test_image_runs_one_node_with_its_data_in_the_volume():
     assert f'raftd status "$(hostname):{address.client}"' in DOCKERFILE
 
 
+def test_image_listens_without_tls_only_if_it_is_told_to(tmp_path):
+    assert "RAFTD_CONFIG=/etc/raftd/raftd.yaml" in DOCKERFILE
+    command = [sys.executable, "-m", "raftd", "serve", "--check", "--data", tmp_path]
+    environment = os.environ | {"RAFTD_CONFIG": str(ROOT / "conf/container.yaml")}
+    refused = subprocess.run(command, env=environment, capture_output=True, text=True)
+    assert (refused.returncode, "or pass --insecure" in refused.stderr) == (1, True)
+    subprocess.run([*command, "--insecure"], env=environment, check=True)
+
+
 def test_compose_file_runs_the_three_nodes_of_its_configuration():
     config = configuration.load(str(ROOT / "conf" / COMPOSE["configs"]["cluster"]["file"]))
     local_config = configuration.load(str(ROOT / "conf/cluster.yaml"))
@@ -75,15 +84,23 @@ def test_compose_file_runs_the_three_nodes_of_its_configuration():
             for listener in listeners
         ]
     assert nodes == set(config.nodes)
-    assert volumes | {"tls"} == set(COMPOSE["volumes"])
+    assert volumes | {"tls", "authority"} == set(COMPOSE["volumes"])
 
 
-def test_compose_file_creates_certificates_before_it_starts_nodes():
+def test_compose_file_creates_certificates_before_it_starts_nodes(tmp_path):
     service = COMPOSE["services"]["certificates"]
     config = configuration.load(str(ROOT / "conf" / COMPOSE["configs"]["cluster"]["file"]))
-    assert service["entrypoint"][-1].endswith(
-        "raftd tls init --config /etc/raftd/raftd.yaml --directory /tls"
-    )
+    assert service["volumes"] == ["authority:/data", "tls:/tls"]
+    *shell, script = service["entrypoint"]
+    for name in "data", "tls":
+        (tmp_path / name).mkdir()
+        script = script.replace(f" /{name}", f" {name}")
+    script = script.replace("/etc/raftd/raftd.yaml", str(ROOT / "conf/compose-cluster.yaml"))
+    script = script.replace("raftd tls", f"{sys.executable} -m raftd tls")
+    for _ in range(2):
+        subprocess.run([*shell, script], cwd=tmp_path, check=True)
+    withheld = set(os.listdir(tmp_path / "data")) - set(os.listdir(tmp_path / "tls"))
+    assert withheld == {"ca.key", "README"}
     assert {
         Path(name).parent for name in (config.tls.ca, config.tls.certificate, config.tls.key)
     } == {Path("/tls")}

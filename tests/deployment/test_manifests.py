@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from raftd.cli.main import main
-from raftd.config import LISTENERS, load
+from raftd.server.config import LISTENERS, load
 from tests.support.paths import ROOT
 
 CONF = ROOT / "conf"

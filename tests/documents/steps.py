@@ -115,7 +115,7 @@ STEPS: dict[str, dict[str, Step]] = {
     },
     "docs/frameworks/django.md": {
         "pip install": _INSTALL,
-        "raftd tube set": Step(before="start_node; start_django_project"),
+        "ID=": Step(before="start_node; start_django_project"),
         "pytest": Step(
             before="export PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 PYTEST_PLUGINS=raftd.testing"
         ),
@@ -204,7 +204,7 @@ STEPS: dict[str, dict[str, Step]] = {
     },
     "docs/start/performance.md": {"raftd bench": _BENCHMARK},
     "docs/applications/policies.md": {
-        "raftd tube set sms --update max_attempts": Step(before="start_guide policies"),
+        "raftd tube set sms max_attempts": Step(before="start_guide policies"),
         "raftd work": Step(until="grep -E 'done,|dead after' $OUTPUT", after="stop_worker"),
     },
     "docs/reference/http-behavior.md": {
@@ -338,7 +338,6 @@ STEPS: dict[str, dict[str, Step]] = {
     },
     "docs/operating/kubernetes.md": {"": _KUBERNETES, "docker": _DOCKER},
     "docs/reference/helm-chart.md": {"": _KUBERNETES},
-    "docs/reference/versions.md": {"kubectl": Step(skip="it needs a cluster of version 0.2")},
     "docs/applications/workers.md": {
         """raftd put mail '{"to": "ada""": Step(before="start_guide workers"),
         "raftd work": Step(until="grep -E 'done,|dead after' $OUTPUT", after="stop_worker"),

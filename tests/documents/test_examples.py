@@ -100,12 +100,6 @@ def test_commands_and_options_exist(page):
 
 
 @pytest.mark.parametrize("page", TEXTS)
-def test_commands_keep_the_other_fields_of_a_policy(page):
-    """A reader can follow several guides for the same tube."""
-    assert re.findall(r"raftd tube set \w+\s+\w+=.*", TEXTS[page]) == []
-
-
-@pytest.mark.parametrize("page", TEXTS)
 def test_kicks_of_a_tube_have_a_count(page):
     """By default, the command kicks only the first job, which may not be the reader's."""
     kicks = re.findall(r"raftd kick \w[^`\n]*", TEXTS[page])

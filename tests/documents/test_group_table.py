@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.schema import commands as c
-from raftd.schema import operations as o
-from raftd.schema.policy import Policy
-from tests.packages.jobs.harness import Policies
+from raftd.protocol.schema import commands as c
+from raftd.protocol.schema import operations as o
+from raftd.protocol.schema.policy import Policy
+from tests.packages.server.jobs.harness import Policies
 
 ORDERED = Policy(is_ordered=True)
 HOLDING = Policy(is_ordered=True, holds_on_dead=True, dead_letter="dead")

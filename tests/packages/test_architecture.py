@@ -6,70 +6,86 @@ from __future__ import annotations
 import ast
 import re
 from collections import defaultdict
+from collections.abc import Iterable
 from functools import cache
 from pathlib import Path
 
 import pytest
 from msgspec.structs import astuple
 
-from raftd.jobs.levels.rules import Rules, select_rules
-from raftd.schema.levels import FEATURE_LEVEL
+from raftd.protocol.schema.levels import FEATURE_LEVEL
+from raftd.server.jobs.levels.rules import Rules, select_rules
 from tests.support.modules import MODULES, list_nodes, parse
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.extended
 
-#: The parts of raftd that every package can import.
-COMMON = ("raftd.common", "raftd.errors", "raftd.limits", "raftd.system")
-_NODE = "node raft jobs schema storage wire"
-_CLIENT = "wire schema"
+_BROKERS = ("celery", "dramatiq", "kombu", "taskiq")
+#: For each top-level package: the others that it can import, besides `raftd.common`.
+TOP_LEVEL = {
+    **dict.fromkeys(("common", "raft"), ""),
+    "protocol": "raft",
+    "server": "protocol raft",
+    "client": "protocol",
+    **dict.fromkeys(("work", *_BROKERS), "client protocol.connection"),
+    **dict.fromkeys(("tasks", "sentry", "django"), "client work protocol.connection"),
+    "testing": "protocol client work tasks",
+    "lab": "protocol raft server client testing",
+    "cli": "protocol raft server client work testing lab",
+    "__main__": "cli",
+}
+_NODE = "raft protocol.schema protocol.wire server.jobs server.storage server.node"
+_LISTENERS = f"server.listeners server.config {_NODE}"
+_FOR_COMMANDS = "server.backups server.config server.pki server.web.auth.csrf"
 _LOCAL_CLUSTERS = "testing lab.secure_cluster lab.workload"
-#: For each package, and each module with rules of its own: the other parts of raftd that it can
-#: import, and whether it can import Twisted.
-_RULES: dict[str, tuple[str, bool]] = {
-    **dict.fromkeys(("common", "errors", "limits", "config", "schema", "raft"), ("", False)),
-    "system": ("", False),
-    "system.reactor": ("", True),
-    "pki": ("config", False),
-    "pki.certificate_loader": ("config pki", True),
-    "jobs": ("schema", False),
-    "wire": ("schema raft.messages raft.admin_results", False),
-    "storage": ("raft.messages raft.membership raft.ready schema.levels", False),
-    "node": (_NODE, False),
-    "client": (_CLIENT, False),
-    **dict.fromkeys(("client.deferred", "client.drivers.twisted"), (f"client {_CLIENT}", True)),
-    **dict.fromkeys(("work", "celery", "dramatiq", "kombu", "taskiq"), ("client", False)),
-    "moving": (f"client {_CLIENT}", False),
-    "backups": (f"client.admin_connection config {_NODE}", False),
-    "server": (f"client config pki {_NODE}", True),
-    "web": (f"server config {_NODE}", True),
-    "daemon": (f"web server config {_NODE}", True),
-    "daemon.options": ("", False),
-    "tap": ("daemon web server config client.url_parameters", True),
-    **dict.fromkeys(("tasks", "sentry"), ("client work", False)),
-    "testing": ("client work tasks wire.client schema", False),
-    "bench": ("testing", False),
-    "lab": ("testing client pki.authority wire.client schema", False),
-    "lab.sim": (f"client.core client.retry {_NODE}", True),
-    "lab.sim_runner": ("lab.sim", False),
-    "lab.chaos": (f"{_LOCAL_CLUSTERS} lab.sim client {_NODE}", True),
-    "lab.bench": (f"{_LOCAL_CLUSTERS} lab.chaos client {_NODE}", True),
-    "cli": (
-        f"backups lab testing work moving client config pki web.auth.csrf {_NODE}",
-        True,
-    ),
-    "cli.cluster.serve": ("daemon.options tap", False),
-    "django": ("client work", False),
-    "__main__": ("cli", False),
+#: For the packages and modules that can import less than their top-level package: those parts.
+_INNER = {
+    "protocol.schema": "",
+    "protocol.connection": "protocol.schema protocol.wire",
+    "protocol.wire": "protocol.schema raft.messages raft.admin_results",
+    **dict.fromkeys(("server", "server.config", "server.daemon.options"), ""),
+    "server.pki": "server.config",
+    "server.jobs": "protocol.schema",
+    "server.storage": "raft.messages raft.membership raft.ready protocol.schema.levels",
+    "server.node": _NODE,
+    "server.backups": f"protocol.connection server.config {_NODE}",
+    "server.listeners": f"protocol.connection server.pki {_LISTENERS}",
+    "server.web": _LISTENERS,
+    "server.daemon": f"server.web {_LISTENERS}",
+    "server.tap": "server.daemon server.web server.listeners server.config protocol.connection",
+    "testing": "client work tasks protocol.connection protocol.wire.client protocol.schema",
+    "lab": "testing client server.pki.authority protocol",
+    "lab.sim": f"client.core client.retry protocol.connection {_NODE}",
+    "lab.sim_runner": "lab.sim",
+    "lab.chaos": f"{_LOCAL_CLUSTERS} lab.sim client protocol {_NODE}",
+    "lab.bench": f"{_LOCAL_CLUSTERS} lab.chaos client protocol {_NODE}",
+    "cli": f"lab testing work client protocol {_FOR_COMMANDS} {_NODE}",
+    "cli.moving": "client protocol",
+    "cli.cluster.serve": "server.daemon.options server.tap",
 }
-PACKAGES = {
-    f"raftd.{name}": ([f"raftd.{other}" for other in (name, *allowed.split())], has_twisted)
-    for name, (allowed, has_twisted) in _RULES.items()
-}
+#: The packages and modules that can import Twisted, and those that can also import its reactor.
+_WITH_REACTOR = (
+    *("server.listeners", "server.web", "server.daemon", "server.pki.certificate_loader"),
+    *("client.drivers.twisted", "lab.bench", "lab.chaos", "cli"),
+)
+_WITH_TWISTED = (
+    *_WITH_REACTOR,
+    "common.system.reactor",
+    "client.deferred",
+    "server.tap",
+    "lab.sim",
+)
+_WITHOUT_TWISTED = ("server.daemon.options", "cli.moving", "cli.cluster.serve")
 #: Packages that take time, randomness and I/O from their callers.
 PURE = (
-    *("raftd.raft", "raftd.jobs", "raftd.schema", "raftd.wire", "raftd.node"),
-    *("raftd.common.histogram", "raftd.common.note", "raftd.moving.file_format"),
+    *(
+        "raftd.raft",
+        "raftd.server.jobs",
+        "raftd.protocol.schema",
+        "raftd.protocol.wire",
+        "raftd.server.node",
+    ),
+    *("raftd.common.histogram", "raftd.common.note", "raftd.cli.moving.file_format"),
 )
 IMPURE_MODULES = {
     "os",
@@ -113,11 +129,13 @@ def is_in(module: str, package: str) -> bool:
 def test_brokers_import_only_the_client(module):
     for path in (path for name, path in MODULES.items() if is_in(name, module)):
         for imported in find_imports(path):
-            is_allowed = is_in(imported, "raftd.client") or is_in(imported, module)
-            assert is_allowed or not is_in(imported, "raftd")
+            is_allowed = is_in_any(imported, ("client", "protocol.connection"))
+            assert is_allowed or is_in(imported, module) or not is_in(imported, "raftd")
 
 
-@pytest.mark.parametrize("module", [module for module in MODULES if is_in(module, "raftd.backups")])
+@pytest.mark.parametrize(
+    "module", [module for module in MODULES if is_in(module, "raftd.server.backups")]
+)
 def test_backups_do_not_parse_options_or_print(module):
     path = MODULES[module]
     assert not {imported.split(".")[0] for imported in find_imports(path)} & {"click", "rich"}
@@ -125,7 +143,11 @@ def test_backups_do_not_parse_options_or_print(module):
 
 
 def test_commands_do_not_encrypt_backups_or_write_stored_formats():
-    forbidden = {"raftd.jobs.snapshot.write", "raftd.storage.log", "raftd.storage.vote"}
+    forbidden = {
+        "raftd.server.jobs.snapshot.write",
+        "raftd.server.storage.log",
+        "raftd.server.storage.vote",
+    }
     for module, path in MODULES.items():
         if is_in(module, "raftd.cli.backups") or is_in(module, "raftd.cli.offline"):
             for imported in find_imports(path):
@@ -138,29 +160,26 @@ def test_modules_import_only_allowed_packages():
         check_imports(module)
 
 
+def is_in_any(module: str, parts: Iterable[str]) -> bool:
+    return any(is_in(module, f"raftd.{part}") for part in parts)
+
+
 def check_imports(module):
     if module == "raftd":
         assert not find_imports(MODULES[module])
         return
-    package = max((package for package in PACKAGES if is_in(module, package)), key=len)
-    allowed, can_import_twisted = PACKAGES[package]
+    for rules in (TOP_LEVEL, TOP_LEVEL | _INNER):
+        package = max((name for name in rules if is_in(module, f"raftd.{name}")), key=len)
+        allowed = ("common", package, *rules[package].split())
+        for imported in find_imports(MODULES[module]):
+            if imported.startswith("raftd."):
+                assert is_in_any(imported, allowed), f"{module} imports {imported}"
     for imported in find_imports(MODULES[module]):
-        if is_in(imported, "raftd"):
-            assert imported == "raftd" or any(
-                is_in(imported, other) for other in (*COMMON, *allowed)
-            ), f"{module} imports {imported}"
         if is_in(imported, "twisted") or is_in(imported, "zope"):
-            assert can_import_twisted, f"{module} imports {imported}"
-        assert imported not in ("twisted.internet", "twisted.internet.reactor") or package in (
-            "raftd.server",
-            "raftd.web",
-            "raftd.daemon",
-            "raftd.cli",
-            "raftd.lab.bench",
-            "raftd.lab.chaos",
-            "raftd.pki.certificate_loader",
-            "raftd.client.drivers.twisted",
-        ), f"{module} imports a reactor"
+            assert is_in_any(module, _WITH_TWISTED), f"{module} imports {imported}"
+            assert not is_in_any(module, _WITHOUT_TWISTED), f"{module} imports {imported}"
+        if imported in ("twisted.internet", "twisted.internet.reactor"):
+            assert is_in_any(module, _WITH_REACTOR), f"{module} imports a reactor"
         assert imported.split(".")[0] != "pickle", f"{module} imports pickle"
 
 
@@ -171,7 +190,7 @@ def test_pure_packages_do_not_use_clocks_files_sockets_or_global_random_numbers(
     path = MODULES[module]
     for imported in find_imports(path):
         assert imported.split(".")[0] not in IMPURE_MODULES, f"{module} imports {imported}"
-        assert not is_in(imported, "raftd.system"), f"{module} imports {imported}"
+        assert not is_in(imported, "raftd.common.system"), f"{module} imports {imported}"
     text = path.read_text()
     assert not re.search(r"\.(now|utcnow|today)\(", text), f"{module} reads the time"
     assert "random." not in text.replace("self._random.", ""), f"{module} uses the global random"
@@ -190,7 +209,7 @@ _LINUX_ONLY = re.compile(
 
 
 def test_only_the_system_package_and_the_lab_use_interfaces_of_linux():
-    exempt = ("raftd.system", "raftd.lab.bench", "raftd.lab.chaos")
+    exempt = ("raftd.common.system", "raftd.lab.bench", "raftd.lab.chaos")
     found = {
         (module, name)
         for module, path in MODULES.items()
@@ -242,7 +261,9 @@ _NAMESAKES = {"self._lookup", "asyncio.Handle._run"}
 
 
 def find_package(module: str) -> str:
-    return ".".join(module.split(".")[:2])
+    """Return the top-level package, or the one below it if that has its own layers."""
+    parts = module.split(".")
+    return ".".join(parts[: 3 if is_in_any(module, ("protocol", "server", "cli.moving")) else 2])
 
 
 @cache
@@ -283,7 +304,7 @@ def test_packages_do_not_use_private_names_of_other_packages():
     found = set()
     for module, path in MODULES.items():
         package = find_package(module)
-        if package in ("raftd", _MAY_USE_INTERNALS):
+        if package in ("raftd", "raftd.protocol", "raftd.server", _MAY_USE_INTERNALS):
             continue
         others = find_imported_packages(package)
         foreign = set().union(*map(find_private_names, others)) - find_private_names(package)
@@ -313,13 +334,15 @@ def test_only_the_drivers_know_how_a_client_runs_its_core():
 
 
 def find_level_comparisons(path: Path) -> list[str]:
-    """Return the comparisons of a state's feature level with a constant. Peers have their own."""
+    """Return the comparisons of a state's feature level with a constant except `MIN_LEVEL`."""
     found = []
     for node in list_nodes(path):
         if isinstance(node, ast.Compare):
             operands = [ast.unparse(operand) for operand in (node.left, *node.comparators)]
             has_level = any(re.fullmatch(r".*\._?level", text) for text in operands)
-            if has_level and any(re.search(r"^\d|_LEVEL$|\.since$", text) for text in operands):
+            if has_level and any(
+                re.search(r"^\d|(?<!MIN)_LEVEL$|\.since$", text) for text in operands
+            ):
                 found.append(ast.unparse(node))
     return found
 
@@ -328,10 +351,10 @@ def test_only_the_rules_know_the_numbers_of_feature_levels():
     found = {
         comparison
         for module, path in MODULES.items()
-        if is_in(module, "raftd.jobs") or is_in(module, "raftd.node")
+        if is_in(module, "raftd.server.jobs") or is_in(module, "raftd.server.node")
         for comparison in find_level_comparisons(path)
     }
-    assert not found, "add a rule to raftd/jobs/levels/rules.py"
+    assert not found, "add a rule to raftd/server/jobs/levels/rules.py"
 
 
 def test_each_rule_of_a_feature_level_is_used_and_applies_at_the_newest_level():
@@ -348,9 +371,9 @@ def test_all_modules_have_a_docstring():
 #: Modules that compare texts: the first three translate messages of msgspec, the others compare
 #: names of faults and events.
 MAY_COMPARE_TEXTS = {
-    "raftd.config",
-    "raftd.web.http.routing",
-    "raftd.wire.policy_document",
+    "raftd.server.config",
+    "raftd.server.web.http.routing",
+    "raftd.protocol.wire.policy_document",
     "raftd.lab.sim.clients.line",
     "raftd.lab.sim.seed",
     "raftd.lab.sim.plan",
@@ -442,7 +465,8 @@ def test_packages_have_few_entries_with_distinct_names():
 
 #: Modules whose class names are fixed: they appear in protocols, in output or in public APIs.
 FIXED_NAMES = (
-    *("schema.commands", "schema.operations", "schema.replies", "wire.client", "web.v1"),
+    *("protocol.schema.commands", "protocol.schema.operations", "protocol.schema.replies"),
+    *("protocol.wire.client", "server.web.v1"),
     *("client.blocking", "client.errors", "client.results", "client.retry"),
     *("django.backend", "django.management", "dramatiq", "kombu", "taskiq"),
 )

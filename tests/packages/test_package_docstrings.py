@@ -12,8 +12,11 @@ from tests.support.paths import ROOT
 PACKAGES = sorted(
     str(path.parent.relative_to(ROOT)) for path in (ROOT / "raftd").rglob("__init__.py")
 )
-#: `raftd/bench` only keeps a released name working, and has no design to explain.
-TOP_LEVEL = [name for name in PACKAGES if name.count("/") == 1 and name != "raftd/bench"]
+TOP_LEVEL = [
+    name
+    for name in PACKAGES
+    if re.fullmatch(r"raftd/((protocol/|server/)?\w+|common/system|cli/moving)", name)
+]
 #: A module, a document, or a folder with a trailing slash.
 _PATH = re.compile(r"`(\w[\w/.-]*(?:\.py|\.md|/))`")
 

@@ -2,7 +2,8 @@
 
 A release of a dependency can remove or rename them without notice. `USED` lists them all, so that
 the failing test names the incompatible change. Undocumented names without an underscore can be
-listed, too. Those of Twisted are in `raftd/daemon/private_names.py`, because a node checks them.
+listed, too. Those of Twisted are in `raftd/server/daemon/private_names.py`, because a node checks
+them.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from importlib.metadata import version
 
 import pytest
 
-from raftd.daemon.private_names import (
+from raftd.server.daemon.private_names import (
     TESTED_VERSION,
     TWISTED_NAMES,
     find_class_names,
@@ -31,14 +32,15 @@ pytestmark = pytest.mark.extended
 #: The module of raftd, the class or module of the dependency, and the attributes or keys.
 USED = [
     *TWISTED_NAMES,
-    ("raftd.pki.handshake", "ssl:SSLObject", ("_sslobj",)),
-    ("raftd.server.tls.transport", "ssl:SSLObject", ("_sslobj",)),
+    ("raftd.server.pki.handshake", "ssl:SSLObject", ("_sslobj",)),
+    ("raftd.server.listeners.tls.transport", "ssl:SSLObject", ("_sslobj",)),
     ("raftd.work.runners.executor", "asyncio:BaseEventLoop", ("_default_executor",)),
     (
         "raftd.work.runners.executor",
         "concurrent.futures:ThreadPoolExecutor",
         ("_max_workers", "_shutdown"),
     ),
+    ("raftd.work.runners.awaits", "asyncio:Task", ("_log_traceback",)),
     ("raftd.work.startup.launch", "queue", ("_PySimpleQueue",)),
     ("raftd.client.drivers.mailbox", "_thread:RLock", ("_is_owned",)),
     (

@@ -15,13 +15,13 @@ from msgspec import Struct
 
 from raftd.cli.main import main
 from raftd.client import AsyncClient
-from raftd.schema import operations as o
-from raftd.schema.policy import Policy, PolicyChange
-from raftd.server.context import ServerContext
+from raftd.protocol.schema import operations as o
+from raftd.protocol.schema.policy import Policy, PolicyChange, TaskDeclaration
+from raftd.server.listeners.context import ServerContext
+from raftd.server.web.http.routing import Route
 from raftd.tasks.task import UsingOptions
-from raftd.web.http.routing import Route
-from tests.packages.node.harness import started
-from tests.packages.web.calls import router_of
+from tests.packages.server.node.harness import started
+from tests.packages.server.web.calls import router_of
 from tests.support.paths import ROOT
 
 
@@ -38,8 +38,10 @@ _DERIVED = Absent("computed from the other fields")
 _STEPS = Absent("the command repeats the steps until all jobs are processed")
 _NO_SESSION = Absent("requires a client session, and an HTTP request has none")
 _AUTOMATIC = Absent("the client sends it automatically")
+_WORKERS_ONLY = (Absent("the caller encodes its own result, and learns if it is rejected"),) * 2
 _FRAMEWORKS = Absent("only the result backends of the frameworks use it")
 _BROKERS = (Absent("only the brokers of the frameworks report attempts"),) * 2
+_DECLARED = (Absent("only the declarations of tasks use it"),) * 2
 _TASKS = Absent("only the steps of a task use it")
 _POLLS = Absent("HTTP clients use long polls instead")
 
@@ -53,6 +55,7 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "job": ("finish:token", "delete:token"),
         "puts": ("finish:put", "delete:put"),
         "result": ("finish:result", "delete:result"),
+        "unsent": _WORKERS_ONLY,
     },
     o.Reserve: {
         "tubes": ("reserve:tubes", "reserve:tubes"),
@@ -64,7 +67,7 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
     o.Subscribe: {
         "tubes": (_POLLS, "work:tubes"),
         "credit": (_POLLS, "work:prefetch"),
-        "concurrency": (_POLLS, "work:threads"),
+        "concurrency": (_POLLS, "work:concurrency"),
         "reports_start": (_POLLS, _AUTOMATIC),
         "takes_turns": (_POLLS, _AUTOMATIC),
     },
@@ -78,6 +81,7 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "jobs": ("delete:token", "delete:token"),
         "result": ("delete:result", "delete:result"),
         "reports": _BROKERS,
+        "unsent": _WORKERS_ONLY,
     },
     o.ReportAttempt: dict.fromkeys(o.ReportAttempt.__struct_fields__, _BROKERS),
     o.AttemptReport: dict.fromkeys(o.AttemptReport.__struct_fields__, _BROKERS),
@@ -96,6 +100,7 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "child": ("add_checkpoint:child", _TASKS),
         "resets_attempts": ("add_checkpoint:resets_attempts", _TASKS),
         "run_ms": ("add_checkpoint:run_s", _TASKS),
+        "is_imported": (Absent("only `raftd import` writes to a buried job"),) * 2,
     },
     o.Signal: {
         "id": ("signal:id", "signal:id"),
@@ -124,7 +129,7 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
     },
     o.Touch: {"jobs": ("touch:token", "work")},
     o.CancelJobs: {"jobs": ("cancel_many:ids", "cancel:ids")},
-    o.StartJobs: {"jobs": (_POLLS, _AUTOMATIC)},
+    o.StartJobs: dict.fromkeys(("jobs", "stop_ms"), (_POLLS, _AUTOMATIC)),
     o.ReportProgress: {
         "jobs": ("report_progress:token", "work"),
         "fraction": ("report_progress:fraction", "work"),
@@ -150,6 +155,8 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "tube": ("set_policy:tube", "tube set:tube"),
         "policy": ("set_policy", "tube set:fields"),
         "version": ("set_policy:version", "tube set:version"),
+        "declaration": _DECLARED,
+        "is_override": (_DECLARED[0], "tube set:update"),
     },
     o.Replay: {
         "which": ("replay", "tube replay"),
@@ -190,6 +197,7 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "takes_default_ttr": ("set_schedule:ttr_s", "schedule add:ttr"),
         "headers": ("set_schedule:headers", "schedule add:header"),
         "time_limit_ms": ("set_schedule:time_limit_s", "schedule add:time_limit"),
+        "declared": _DECLARED,
     },
     o.PauseSchedule: {
         "name": ("pause_schedule:name", "schedule pause:name"),
@@ -263,6 +271,8 @@ NOT_OPTIONS: dict[str, Absent] = {
         Absent("a client that runs a job sets it; HTTP workers put successors with the delete"),
     ),
     **dict.fromkeys(("Put.is_pinned", "Put.link_keys"), _FRAMEWORKS),
+    "Put.traits": Absent("it is a part of the body that `Task.encode` returns"),
+    "Put.is_key_chosen": Absent("each interface sets it for the keys of an application"),
     "Put.is_buried": Absent("only `raftd import` puts buried jobs"),
     "Put.may_overfill": Absent("only the brokers of the frameworks overfill a tube"),
     "Put.is_retry": Absent("only the frameworks retry a task as a new job"),
@@ -328,7 +338,7 @@ def is_missing(counterpart: Counterpart, find_parameters) -> bool:
 
 def test_every_field_of_every_operation_is_listed():
     # All interfaces read policies with `PolicyDocument`, so their fields cannot differ.
-    structs = find_structs(o.Operation) - {Policy} - find_structs(o.Put)
+    structs = find_structs(o.Operation) - {Policy, TaskDeclaration} - find_structs(o.Put)
     missing = [
         f"{kind.__name__}.{name}"
         for kind in structs

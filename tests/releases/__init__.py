@@ -1,5 +1,5 @@
 """Data, programs and nodes of released versions, which must work with the current code.
 
-`recorded` has the data and names of each release. Tests that run a release read it from the git
+`recorded` has the data of each release. Tests that run a release read it from the git
 history, and are skipped in a shallow clone.
 """

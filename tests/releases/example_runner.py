@@ -19,9 +19,12 @@ import signal
 import subprocess
 import sys
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, redirect_stdout
 from functools import partial
+from io import StringIO
 from pathlib import Path
+from textwrap import indent
+from types import SimpleNamespace
 from unittest.mock import AsyncMock, MagicMock
 
 from raftd.client import AsyncClient, Client
@@ -126,7 +129,14 @@ def _run(source, names):
     if "INSTALLED_APPS" in names:
         _set_up_django(names)
     for name in re.findall(r"^def (test_\w+)", source, re.MULTILINE):
-        names[name](*(names[fixture] for fixture in inspect.signature(names[name]).parameters))
+        _run_test(names[name], names)
+
+
+def _run_test(test, names):
+    with redirect_stdout(StringIO()) as output:
+        capsys = SimpleNamespace(readouterr=lambda: SimpleNamespace(out=output.getvalue()))
+        fixtures = {**names, "capsys": capsys}
+        test(*(fixtures[name] for name in inspect.signature(test).parameters))
 
 
 def _prepare(source, names, stack):
@@ -145,6 +155,18 @@ def _prepare(source, names, stack):
     if "producer.batch()" in source:  # continues the example of the guide to Celery
         names["paths"] = ["first.txt", "second.txt"]
         exec(_CELERY_APPLICATION, names)
+    if source.startswith("approval = Signal("):
+        return f"from raftd.tasks import Signal, step\nCart = dict\n{source}"
+    if "except StepFailed" in source or "find_merge" in source:
+        return f"async def task():\n{indent(source, '    ')}"  # a step runs only in a task
+    if 'find_sync("order-7")' in source:
+        names["queue"].put_unique("orders.fulfil", '{"order": 7, "items": []}', "order-7")
+    if "sentry_sdk.init(" in source:  # without an address, it connects to nothing
+        return source.replace('"http://key@localhost/1"', '""')
+    if source.startswith("# accounts.py"):
+        names["INSTALLED_APPS"] = ["django.contrib.auth", "django.contrib.contenttypes"]
+        names["TASKS"] = {}
+        _set_up_django(names)
     if "cancel(1)" in source:  # the pages share a node, so job 1 is gone
         return source.replace("cancel(1)", f"cancel({names['queue'].put('later', '')})")
     if "from shop import send_receipt" in source:

@@ -6,6 +6,7 @@ Nothing expires for 100 years. Steps that need the released client run under tha
 
 from __future__ import annotations
 
+import os
 import socket
 import subprocess
 import sys
@@ -174,6 +175,55 @@ def fill_turns(queue: Any) -> None:
     queue.pause_schedule("interval")
 
 
+def declare_workflow(url: str) -> tuple[Any, Any, Any]:
+    """Return an application with a history, its task with steps, and the signal that it awaits."""
+    from raftd.tasks import App, Signal, sleep, step
+
+    app = App("orders", url=url, history=True)
+    approval = Signal("approval", str)
+
+    @app.task(name="pack", retain_s=CENTURY_S)
+    async def pack(item: str) -> str:
+        return f"label for {item}"
+
+    @app.task(name="fulfil", retain_s=CENTURY_S)
+    async def fulfil(order: int, sleeps_s: int) -> list[Any]:
+        payment = await step("charge", lambda: f"payment of process {os.getpid()}")
+        label = await (await pack.spawn("pack", f"order {order}")).result()
+        approver = await approval.wait(timeout=CENTURY_S / 2)
+        await sleep("cool off", sleeps_s)
+        return [payment, label, approver]
+
+    return app, fulfil, approval
+
+
+def fill_steps(url: str) -> None:
+    """Create workflows that have ended, sleep, await a signal, and have an unread signal."""
+    from raftd.testing import run_tasks
+
+    app, fulfil, approval = declare_workflow(url)
+    done, sleeping = fulfil.put_sync(1, 0), fulfil.put_sync(2, CENTURY_S // 2)
+    fulfil.put_sync(3, 0)
+    for job in (done, sleeping):
+        approval.send_sync(job, "ada")
+    run_tasks(url, app)
+    approval.send_sync(fulfil.put_sync(4, 0), "early")
+
+
+def fill_history(queue: Any) -> None:
+    """Create records of each outcome, a dead job that expires, an exact rate and a schedule with
+    seconds (feature level 12)."""
+    policy = {"history": True, "retain_s": CENTURY_S, "dead_ttl_s": CENTURY_S}
+    queue.set_policies({"recorded": policy, "seldom": {"rate": 0.0004}})
+    queue.put("recorded", "succeeds", headers={"tenant": "17"})
+    queue.reserve("recorded").delete(b"sent")
+    queue.cancel(queue.put("recorded", "cancelled"))
+    queue.put("recorded", "dies")
+    queue.reserve("recorded").dead_letter("invalid address")
+    queue.set_schedule("seconds", {"tube": "planned", "body": "go", "cron": "15 30 6 * * *"})
+    queue.pause_schedule("seconds")
+
+
 def hold_connections(
     address: tuple[str, int], login: bytes, take_snapshot: Callable[[], object]
 ) -> None:
@@ -213,12 +263,15 @@ if __name__ == "__main__":
     step, url, *backup = sys.argv[1:]
     if step == "sessions":
         hold_sessions(url, lambda: subprocess.run(backup, check=True))
+    elif step == "steps":
+        fill_steps(url)
     else:
         steps = {
             "policies": fill_policies,
             "lifetimes": fill_lifetimes,
             "workflows": fill_workflows,
             "turns": fill_turns,
+            "history": fill_history,
         }
         with Client(url) as client:
             steps[step](client)

@@ -1,6 +1,6 @@
 """Record the stored data of a released version, and the replies of its interfaces.
 
-    python -m tests.releases.make_data 0.7.0-level-11
+    python -m tests.releases.make_data 0.8.0-level-12
 
 starts a node of that version on loopback, fills it, sends requests, and writes two files to
 `recorded`: `NAME.tar.xz` (the data directory with a snapshot and the log after it, a backup and
@@ -25,7 +25,7 @@ import yaml
 
 from raftd.testing.local_cluster import free_ports, wait_for
 from tests.releases.fill import fill_after_snapshot, fill_queue, hold_connections
-from tests.releases.node_requests import Node, call, find_json_keys, send
+from tests.releases.node_requests import Node, call, send
 from tests.releases.versions import RECORDED, RELEASED, RELEASES, Release, find_release, installed
 
 CLUSTER = "released"
@@ -141,6 +141,9 @@ def fill(version: Released, level: int) -> None:
             version.run("python", script, "workflows", version.url)
         if level > 10:
             version.run("python", script, "turns", version.url)
+        if level > 11:
+            version.run("python", script, "history", version.url)
+            version.run("python", script, "steps", version.url)
         make_users(version)
         version.call("PUT", "/topic", {"topic": "owned"})
         login = f"auth root {version.node.token}\r\n".encode()
@@ -152,6 +155,8 @@ def fill(version: Released, level: int) -> None:
     if level > 1:
         version.run("raftd", "grant", "worker", "read", "late*")
     fill_after_snapshot(version.call)
+    if level > 11:
+        version.run("python", script, "steps", version.url)
 
 
 def make_users(version: Released) -> None:
@@ -201,6 +206,11 @@ def list_requests(version: Released, level: int) -> Iterator[str]:
     if level > 7:
         yield "GET /v1/tubes/ordered/groups"
         yield from (f"GET /v1/jobs/{id}/children/results" for id in range(1, last + 1))
+    if level > 11:
+        yield from (f"GET /v1/jobs/{id}/checkpoints" for id in range(1, last + 1))
+        yield from (f"GET /v1/jobs/{id}?history=true" for id in range(1, last + 1))
+        for tube in ("recorded", "orders.fulfil", "orders.pack"):
+            yield f"GET /v1/tubes/{tube}/search?outcome=any"
 
 
 def run_node_command(version: Released, command: str) -> str:
@@ -250,9 +260,7 @@ def make(release: Release) -> None:
 
 
 def write_replies(release: Release, replies: dict[str, Any]) -> None:
-    """Write a request and its reply on each line, and the list of all keys in JSON."""
-    keys = sorted(find_json_keys(replies))
-    (RECORDED / f"{release}/json.txt").write_text("".join(f"{key}\n" for key in keys))
+    """Write a request and its reply on each line."""
     lines = [f"{json.dumps(request)}: {json.dumps(reply)}" for request, reply in replies.items()]
     (RECORDED / f"{release}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import http.client
 import json
 import socket
-from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import msgspec
@@ -103,28 +102,3 @@ def read_output(output: str) -> Any:
     except json.JSONDecodeError:
         lines = output.splitlines()
     return [json.loads(line) for line in lines] if output.startswith("{") else lines
-
-
-def find_keys(reply: Any, path: str) -> Iterator[str]:
-    """Yield the key paths and type names in a JSON document. Base64 objects count as strings."""
-    if isinstance(reply, list):
-        for item in reply:
-            yield from find_keys(item, f"{path}[]")
-    elif isinstance(reply, dict):
-        for key, value in reply.items():
-            place = f"{path}.N" if key.isdigit() else f"{path}.{key}"
-            yield f"{place}: {value}" if key == "type" else place
-            if not isinstance(value, dict) or value.keys() != {"base64"}:
-                yield from find_keys(value, place)
-
-
-def find_json_keys(replies: dict[str, Any]) -> set[str]:
-    """Return the keys in the output of commands and in replies to paths outside `/v1`."""
-    found: set[str] = set()
-    for request, reply in replies.items():
-        if request.startswith("raftd ") and "--json" in request:
-            command = " ".join(part for part in request.split() if not part.isdigit())
-            found |= {*find_keys(read_output(reply), f"{command} ")}
-        elif request.startswith("GET /") and "/v1/" not in request:
-            found |= {*find_keys(reply[1], f"{request} ")}
-    return found

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from contextlib import suppress
 from importlib import import_module
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ Entry = tuple[int, int, bytes]
 Snapshot = list[bytes]
 
 #: The modules that have the state machine and its snapshots in one of the versions.
+_PACKAGES = ("raftd.jobs", "raftd.server.jobs")
 _MODULES = ("machine", "snapshot.read", "snapshot.write", "snapshot", "dump")
 
 
@@ -52,9 +54,9 @@ class Replica:
 
 
 def _find(name: str) -> Any:
-    for module in _MODULES:
+    for package, module in product(_PACKAGES, _MODULES):
         with suppress(ModuleNotFoundError, AttributeError):
-            return getattr(import_module(f"raftd.jobs.{module}"), name)
+            return getattr(import_module(f"{package}.{module}"), name)
     raise LookupError(name)
 
 

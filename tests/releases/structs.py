@@ -20,19 +20,25 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec import inspect
 
-from raftd.jobs.containers.idempotency_keys import KeyUse
-from raftd.jobs.containers.schedule_table import Schedule
-from raftd.jobs.model.policy_record import PolicyRecord
-from raftd.jobs.policies.retained_results import FinishedJob
-from raftd.jobs.snapshot.format import JobRow
-from raftd.schema.operations import LinkKeys
-from raftd.storage.snapshots import Meta
-from raftd.storage.vote import Identity
+from raftd.protocol.schema.operations import LinkKeys
+from raftd.server.jobs.containers.idempotency_keys import KeyUse
+from raftd.server.jobs.containers.schedule_table import Schedule
+from raftd.server.jobs.model.policy_record import PolicyRecord
+from raftd.server.jobs.policies.retained_results import FinishedJob
+from raftd.server.jobs.snapshot.format import JobRow
+from raftd.server.storage.snapshots import Meta
+from raftd.server.storage.vote import Identity
 
 EXAMPLES = Path(__file__).parent / "recorded/structs.json"
-_PACKAGES = ("raftd.jobs", "raftd.schema", "raftd.raft", "raftd.wire", "raftd.storage")
+_PACKAGES = (
+    "raftd.server.jobs",
+    "raftd.protocol.schema",
+    "raftd.raft",
+    "raftd.protocol.wire",
+    "raftd.server.storage",
+)
 
-#: Written to snapshots as tuples of their fields (`raftd/jobs/snapshot/read.py`).
+#: Written to snapshots as tuples of their fields (`raftd/server/jobs/snapshot/read.py`).
 TUPLES: tuple[type[Any], ...] = (JobRow, PolicyRecord, Schedule, FinishedJob, KeyUse, LinkKeys)
 #: Stored with the names of their fields, which therefore must not change.
 NAMED: tuple[type[Any], ...] = (Identity, Meta)

@@ -16,26 +16,26 @@ from click.testing import CliRunner
 from twisted.internet import reactor
 from twisted.internet.threads import deferToThread
 
-from raftd import config
-from raftd.backups.restore import restore
 from raftd.cli.main import main
 from raftd.client import Client
 from raftd.client.brokers.result_store import ResultStore
 from raftd.common import exit_signals
-from raftd.daemon.service import RaftdService
-from raftd.jobs.model.job import StoredBody
-from raftd.jobs.snapshot.read import load
-from raftd.limits import DEFAULT_JOB_BYTES
+from raftd.common.limits import DEFAULT_JOB_BYTES
+from raftd.protocol.schema.levels import FEATURE_LEVEL
+from raftd.protocol.wire import client as w
 from raftd.raft.messages import MemberAddress
-from raftd.schema.levels import FEATURE_LEVEL
-from raftd.storage.filesystem import RealFileSystem
-from raftd.storage.snapshots import SnapshotReader
+from raftd.server import config
+from raftd.server.backups.restore import restore
+from raftd.server.daemon.service import RaftdService
+from raftd.server.jobs.model.job import StoredBody
+from raftd.server.jobs.snapshot.read import load
+from raftd.server.storage.filesystem import RealFileSystem
+from raftd.server.storage.snapshots import SnapshotReader
+from raftd.testing import run_tasks
 from raftd.testing.local_cluster import free_ports, wait_for
-from raftd.wire import client as w
-from tests.releases.fill import CENTURY_S, LARGE_BODY, STORED_VALUES
-from tests.releases.gaps import find_closed, find_lost
+from tests.releases.fill import CENTURY_S, LARGE_BODY, STORED_VALUES, declare_workflow
 from tests.releases.make_data import CLUSTER, OPERATE, PASSPHRASE
-from tests.releases.node_requests import Node, find_json_keys, read_output, send
+from tests.releases.node_requests import Node, read_output, send
 from tests.releases.versions import RECORDED, RELEASED, RELEASES, releases_since
 
 #: Values that differ between processes, and texts for people.
@@ -48,10 +48,10 @@ EXCLUDED = {
     *("current-using", "current-watching", "title", "detail", "incarnation"),
     *("in_per_s", "out_per_s", "disk_limit_bytes"),
 }
-#: Also excluded for one command: a text; names that the lists of keys have; secrets; an estimate.
+#: Also excluded for one command: a text; secrets; an estimate.
 EXCLUDED_OF = {
     "raftd job": {"what"},
-    "raftd log": {"type", "token", "proof", "salt", "digest"},
+    "raftd log": {"token", "proof", "salt", "digest"},
     # Expired idempotency keys are removed soon after startup. The test of the snapshot finds them.
     "raftd status": {"memory_bytes", "kept_bytes"},
     "GET /v1/stats": {"keys"},
@@ -71,6 +71,48 @@ SHRINKING = {
     *("left", "left_s", "left_ms", "time-left"),
     *("pause_left", "pause_left_s", "pause_left_ms", "pause-time-left"),
 }
+#: The fields that a command no longer prints, each with its replacement. None marks a field
+#: whose values were never compared.
+DELETED_OF = {
+    "raftd status": {"room_is_scarce": "space_is_scarce", "jobs": "job_counts", "gateways": None},
+    "raftd member": {"settled": "is_settled", "as": "state"},
+    "raftd user": {"denied": "is_denied", "age_ms": "age_s", "left_ms": "left_s"},
+    "raftd audit": {"index": "entry"},
+    "raftd log": {
+        "index": "entry",
+        "session_grace_ms": "session_timeout_ms",
+        "notices": "link_keys",
+        "type": None,
+    },
+    "raftd tubes": {"tube": "name", "pause_left": "pause_left_s"},
+    "raftd stats": {"tube": "name", "pause_left": "pause_left_s"},
+    "raftd peek": {
+        **{name: f"{name}_s" for name in ("age", "delay", "ttr", "left", "time_limit")},
+        **{name: f"{name}_s" for name in ("dead_for", "buried_for", "running_for")},
+        "death": "dead_reason",
+        "origin": "source_tube",
+        "death_attempts": "attempts_at_death",
+        "size": "size_bytes",
+    },
+}
+
+
+def replace_deleted(value, deleted):
+    """Return recorded output with the replacements of the `deleted` fields."""
+    if isinstance(value, list):
+        return [replace_deleted(item, deleted) for item in value]
+    if not isinstance(value, dict):
+        return value
+    kept = {key: item for key, item in value.items() if key not in deleted}
+    for key in value.keys() & deleted.keys():
+        item, name = value[key], deleted[key]
+        if name == "job_counts":
+            item = dict(zip(("ready", "reserved", "delayed", "buried"), item, strict=True))
+        elif key in ("age_ms", "left_ms") and item is not None:
+            item /= 1000
+        if name is not None:
+            kept.setdefault(name, item)
+    return {key: replace_deleted(item, deleted) for key, item in kept.items()}
 
 
 def differences(old, new, excluded, path=""):
@@ -137,10 +179,13 @@ class Version:
             stored.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
             stored.extractall(directory)
         self.replies = json.loads((RECORDED / f"{release}.json").read_text())
-        self.current = {}  # replies of the current code
         self.token, self.worker = self.replies.pop("token"), self.replies.pop("worker", "")
         line, client, peer, http = free_ports(4)
         self.node = Node("127.0.0.1", line, client, http, self.token)
+        token = directory / "token"
+        token.write_text(self.token)
+        token.chmod(0o600)
+        self.url = f"raftd://127.0.0.1:{client}?token={token}"
         self.address = MemberAddress("127.0.0.1", peer, client)
         address = {"host": "127.0.0.1", "line": line, "client": client, "peer": peer, "http": http}
         self.config = directory / "cluster.yaml"
@@ -200,9 +245,12 @@ class Version:
         """Return all differences between the replies."""
         found = []
         for request in requests:
-            reply = self.current[request] = self.send(request)
+            reply = self.send(request)
             before, now = readable(request, self.replies[request], reply)
-            excluded = EXCLUDED | EXCLUDED_OF.get(" ".join(request.split()[:2]), set())
+            command = " ".join(request.split()[:2])
+            excluded = EXCLUDED | EXCLUDED_OF.get(command, set())
+            if command in DELETED_OF:
+                before = replace_deleted(before, DELETED_OF[command])
             self.apply_intended_changes(request, before, now)
             if self.is_about_values(request):
                 excluded |= EXCLUDED_OF_VALUES
@@ -218,6 +266,12 @@ class Version:
         """Update a recorded reply where a later version has changed it on purpose."""
         if request == "GET /v1/stats" and self.level < 8:
             before[1]["max_job_size"] = DEFAULT_JOB_BYTES  # the default rises with the upgrade
+        if request == "raftd tube show":  # these are no longer the defaults, so they are shown
+            now[:] = [line for line in now if line not in ("  burst: 1", "  on_dead: continue")]
+        if request == "raftd log dump --json":
+            for entry in before:
+                if entry["kind"] == "unreadable":  # 0.8.0 has no name for this kind
+                    entry["kind"] = "disk-limit"
         if request == "worker GET /v1/policies" and self.level < 7:
             # The user cannot read the dead letter tube, so it is hidden.
             for old, new in zip(before[1]["policies"], now[1]["policies"], strict=True):
@@ -235,10 +289,7 @@ class Version:
         """Check that the current client finds a large body and the values of a result store."""
         if self.level < 8:
             return
-        token = self.directory / "token"
-        token.write_text(self.token)
-        token.chmod(0o600)
-        with Client(f"raftd://127.0.0.1:{self.node.client}?token={token}") as client:
+        with Client(self.url) as client:
             store = ResultStore(client, "tasks")
             assert {key: store.get(key) for key in STORED_VALUES} == STORED_VALUES
             expiring = client.peek(tube=RECORD_TUBE, unique="value small")
@@ -286,10 +337,6 @@ async def test_a_data_directory_opens_with_all_data(version):
         requests = [request for request in version.replies if request not in files]
         found += await deferToThread(version.compare, requests)
         await deferToThread(version.check_stored_values)
-    keys = find_json_keys(version.current)
-    found += [f"{key} is missing" for key in sorted(find_lost(version.release, "json", keys))]
-    if version.level == 1:
-        found += [f"remove {key} from recorded/gaps.txt" for key in find_closed("json", keys)]
     assert not found, "\n".join(found)
 
 
@@ -314,6 +361,28 @@ def test_a_snapshot_is_loaded_with_all_data(version):
         assert jobs["snoozed"].activity.retry_since_ms > 0
         assert machine.policies.own_expiries.get(jobs["restarted"].id)
         assert list(machine.schedules.paused_next_ms) == ["interval"]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("version", releases_since(12), ids=str, indirect=True)
+@pytest_twisted.ensureDeferred
+async def test_stored_workflows_continue_after_their_last_step(version):
+    """One job is in the snapshot, and the other in the log after it."""
+    waiting = version.replies["GET /v1/tubes/orders.fulfil/jobs?state=delayed"][1]["jobs"]
+    ids = [job["id"] for job in waiting if job["awaits"] == "signal:approval"]
+    steps = [version.replies[f"GET /v1/jobs/{id}/checkpoints"][1]["checkpoints"] for id in ids]
+
+    def finish():
+        app, fulfil, approval = declare_workflow(version.url)
+        jobs = [fulfil.job(id) for id in ids]
+        assert [approval.send_sync(job, "grace") for job in jobs] == [True, True]
+        run_tasks(version.url, app)
+        return [job.result_sync(timeout=10) for job in jobs]
+
+    async with version.served():
+        results = await deferToThread(finish)
+    payments = [json.loads(charge["body"]) for charge, *_ in steps]
+    assert results == [[payment, "label for order 3", "grace"] for payment in payments]
 
 
 @pytest.mark.extended

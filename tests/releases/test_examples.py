@@ -16,7 +16,7 @@ import yaml
 
 from raftd.testing.local_cluster import LocalCluster
 from tests.packages.client.harness import url
-from tests.releases.versions import RELEASES, extract_source, releases_since
+from tests.releases.versions import SUPPORTED, extract_source
 from tests.support.paths import ROOT
 
 RUNNER = Path(__file__).with_name("example_runner.py")
@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.load, pytest.mark.wide]
 
 
 def find_examples(text):
-    """Yield the blocks of Python code in a page. Early versions did not mark them."""
+    """Yield the blocks of Python code in a page."""
     for language, fenced, indented in BLOCK.findall(text):
         source = SHELL_LINE.sub("", dedent(fenced or indented)).strip()
         if language == "python" or (indented and is_python(source)):
@@ -70,11 +70,12 @@ def run(program, directory, examples="", address=""):
     return done.stdout
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=str)
+@pytest.mark.parametrize("release", SUPPORTED, ids=str)
 def test_examples_in_released_pages(tmp_path, tmp_path_factory, release):
     source = extract_source(release, tmp_path_factory.mktemp("released"), "README.md", "docs")
     pages = {page: list(find_examples(page.read_text())) for page in sorted(source.rglob("*.md"))}
     assert pages[source / "README.md"]
+    del pages[source / "docs/reference/python-api.md"]  # its blocks are signatures
     with LocalCluster(tmp_path, 1) as cluster:
         cluster.leader()
         for page, examples in pages.items():
@@ -85,7 +86,7 @@ def test_examples_in_released_pages(tmp_path, tmp_path_factory, release):
                 run(RUNNER, tmp_path_factory.mktemp(page.stem), json.dumps(local), url(cluster))
 
 
-@pytest.mark.parametrize("release", releases_since(7), ids=str)
+@pytest.mark.parametrize("release", SUPPORTED, ids=str)
 def test_released_celery_example(tmp_path, release):
     documents = extract_source(release, tmp_path, "docs") / "docs"
     (example,) = documents.glob("*.py")

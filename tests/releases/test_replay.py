@@ -1,6 +1,6 @@
-"""Random histories have the same replies and states in the current code and in the releases.
+"""Random logs have the same replies and states in the current code and in the releases.
 
-`REPLAY_HISTORIES` and `REPLAY_START` set the number of histories of each test and the first seed.
+`REPLAY_LOGS` and `REPLAY_START` set the number of logs of each test and the first seed.
 """
 
 from __future__ import annotations
@@ -10,22 +10,23 @@ from random import Random
 
 import pytest
 
-from raftd.jobs.snapshot import format as p
-from raftd.jobs.snapshot.hashes import compute_digest, is_comparable, summarize
-from raftd.jobs.snapshot.read import load
-from raftd.jobs.snapshot.write import dump
-from raftd.schema.levels import FEATURE_LEVEL, KEPT_DATA_LEVEL
-from tests.releases.histories import History
+from raftd.protocol.schema.levels import FEATURE_LEVEL
+from raftd.server.jobs.snapshot import format as p
+from raftd.server.jobs.snapshot.hashes import compute_digest, is_comparable, summarize
+from raftd.server.jobs.snapshot.read import load
+from raftd.server.jobs.snapshot.write import dump
+from tests.releases.random_logs import RandomLog
 from tests.releases.replica import Replica
 from tests.releases.structs import is_compatible
 from tests.releases.versions import RELEASED, RELEASES, find_package
+from tests.support.levels import KEPT_DATA_LEVEL
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.load
 
 START = int(os.environ.get("REPLAY_START", "0"))
-SEEDS = range(START, START + int(os.environ.get("REPLAY_HISTORIES", "4")))
-#: The states are compared after each part of a history.
+SEEDS = range(START, START + int(os.environ.get("REPLAY_LOGS", "4")))
+#: The states are compared after each part of a log.
 PARTS = 4
 PART_ENTRIES = 40
 
@@ -42,7 +43,7 @@ def replicas():
 
 
 def choose_levels(seed, last):
-    """Return the level of each part of a history that ends at the level `last`."""
+    """Return the level of each part of a log that ends at the level `last`."""
     random = Random(seed)
     earlier = [level for level in RELEASED if level < last and random.random() < 0.4]
     return [*earlier, *[last] * PARTS]
@@ -72,13 +73,13 @@ def check_results(current, released, parts, description):
             assert read_state(state) == read_state(old_state), f"{description}: entry {part[-1][0]}"
 
 
-def check_upgrade(current, history, snapshots, description):
+def check_upgrade(current, log, snapshots, description):
     """Check that nodes with these snapshots agree at the current level, also after restarts."""
-    parts = [history.generate(FEATURE_LEVEL, count) for count in (0, PART_ENTRIES, PART_ENTRIES)]
-    expected = current.run(snapshots[0], parts, history.step_limits)
+    parts = [log.generate(FEATURE_LEVEL, count) for count in (0, PART_ENTRIES, PART_ENTRIES)]
+    expected = current.run(snapshots[0], parts, log.step_limits)
     snapshot = snapshots[1]
     for part, result in zip(parts, expected, strict=True):
-        restarted = current.run(snapshot, [part], history.step_limits)
+        restarted = current.run(snapshot, [part], log.step_limits)
         check_results(restarted, [result], [part], f"{description}, after the upgrade")
         snapshot = restarted[0][1]
 
@@ -87,9 +88,9 @@ def check_upgrade(current, history, snapshots, description):
 def test_entries_apply_as_in_the_release_of_their_level(replicas, level):
     current = replicas["current"]
     for seed in SEEDS:
-        history, levels = History(seed), choose_levels(seed, level)
-        parts = [history.generate(each, PART_ENTRIES) for each in levels]
-        limits, first = history.step_limits, levels.index(level)
+        log, levels = RandomLog(seed), choose_levels(seed, level)
+        parts = [log.generate(each, PART_ENTRIES) for each in levels]
+        limits, first = log.step_limits, levels.index(level)
         expected, snapshot = [], []
         for each, part in zip(levels[:first], parts, strict=False):
             expected += replicas[RELEASED[each]].run(snapshot, [part], limits)
@@ -107,19 +108,19 @@ def test_entries_apply_as_in_the_release_of_their_level(replicas, level):
             if cut >= first:
                 resumed = replicas[RELEASED[level]].run(results[cut - 1][1], rest, limits)
                 check_results(results[cut:], resumed, rest, f"seed {seed}, from a current snapshot")
-        check_upgrade(current, history, [results[-1][1], expected[-1][1]], f"seed {seed}")
+        check_upgrade(current, log, [results[-1][1], expected[-1][1]], f"seed {seed}")
 
 
 @pytest.mark.parametrize("release", RELEASES[1:], ids=str)
 def test_nodes_agree_after_an_upgrade_whichever_release_applied_an_entry(replicas, release):
     """During a rolling upgrade, a release applies the entries of earlier levels.
 
-    The histories omit level 9, at which nodes with different keys can admit different puts.
+    The logs omit level 9, at which nodes with different keys can admit different puts.
     """
     levels = [level for level in RELEASED if level <= release.level and level != KEPT_DATA_LEVEL]
     for seed in SEEDS:
-        history, last = History(seed), levels[-1 - seed % len(levels)]
-        parts = [history.generate(each, PART_ENTRIES) for each in choose_levels(seed, last)]
-        runs = [replicas[name].run([], parts, history.step_limits) for name in ("current", release)]
+        log, last = RandomLog(seed), levels[-1 - seed % len(levels)]
+        parts = [log.generate(each, PART_ENTRIES) for each in choose_levels(seed, last)]
+        runs = [replicas[name].run([], parts, log.step_limits) for name in ("current", release)]
         snapshots = [results[-1][1] for results in runs]
-        check_upgrade(replicas["current"], history, snapshots, f"seed {seed}")
+        check_upgrade(replicas["current"], log, snapshots, f"seed {seed}")

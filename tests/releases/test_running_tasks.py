@@ -1,4 +1,4 @@
-"""The typed tasks of 0.7.0 run through an upgrade, and then as the children of a workflow."""
+"""The typed tasks of 0.8.0 run through an upgrade, and then as the children of a workflow."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from raftd.client import Client
-from raftd.tasks import App, Signal, sleep_sync, step_sync
+from raftd.client import Client, Refused
+from raftd.protocol.schema.levels import FEATURE_LEVEL
+from raftd.tasks import App, Signal, TaskBody, sleep_sync, step_sync
 from raftd.testing import run_tasks
 from raftd.testing.local_cluster import wait_for
 from tests.clusters.mixed_cluster import MixedCluster, make_environment
@@ -86,7 +87,7 @@ def declare_order(cluster, charges):
 
 
 def test_released_tasks_run_through_an_upgrade_and_serve_a_workflow(tmp_path):
-    released, charges = find_package(find_release("0.7.0-level-11")), []
+    released, charges = find_package(find_release("0.8.0-level-12")), []
     (tmp_path / "shop.py").write_text(SHOP)
     (ran := tmp_path / "ran").touch()
 
@@ -107,17 +108,21 @@ def test_released_tasks_run_through_an_upgrade_and_serve_a_workflow(tmp_path):
 
     with ExitStack() as stack:
         cluster = stack.enter_context(MixedCluster(tmp_path, released))
-        wait_for(lambda: cluster.has_level(11))
+        wait_for(lambda: cluster.has_level(12))
         options = {"cwd": tmp_path, "env": make_environment(released, url(cluster))}
-        work = [sys.executable, "-m", "raftd", "work", "shop:app", "--threads", "4"]
+        work = [sys.executable, "-m", "raftd", "work", "shop:app", "--concurrency", "4"]
         stack.enter_context(started(work, **options))
         producer = stack.enter_context(started([sys.executable, "shop.py"], **options))
+        body = TaskBody(b'{"number":-5}', b'{"number":"UTC"}')
         for node in cluster.nodes:
             wait_for_more_jobs()
+            with Client(url(cluster)) as queue, pytest.raises(Refused, match="upgrade all nodes"):
+                queue.put("shop.double", body)
             cluster.upgrade(node)
-        wait_for(lambda: cluster.has_level(12))
+        wait_for(lambda: cluster.has_level(FEATURE_LEVEL))
         queue = stack.enter_context(Client(url(cluster)))
         queue.set_policy("shop.double", {"history": True, "retain_s": 600, "max_attempts": 1})
+        assert queue.wait(queue.put("shop.double", body), 30).json == -10
         wait_for_more_jobs()
 
         app, order, approval = declare_order(cluster, charges)
@@ -131,5 +136,7 @@ def test_released_tasks_run_through_an_upgrade_and_serve_a_workflow(tmp_path):
 
         (tmp_path / "stop").touch()
         count = int(producer.communicate(timeout=60)[0])
-        assert Counter(map(int, ran.read_text().split())) == Counter([-1, -2, -4, *range(count)])
+        assert Counter(map(int, ran.read_text().split())) == Counter(
+            [-1, -2, -4, -5, *range(count)]
+        )
         assert next(queue.find("shop.double", outcome="done"), None)

@@ -14,11 +14,11 @@ import pytest
 pytest.importorskip("celery", reason="requires Celery: pip install '.[celery]'")
 
 from raftd.client import Client
-from raftd.schema.levels import FEATURE_LEVEL
+from raftd.protocol.schema.levels import FEATURE_LEVEL
 from raftd.testing.local_cluster import wait_for
 from tests.clusters.mixed_cluster import MixedCluster, make_environment
 from tests.packages.client.harness import url
-from tests.releases.versions import REPOSITORY, find_package, releases_since
+from tests.releases.versions import REPOSITORY, SUPPORTED, find_package
 
 pytestmark = [pytest.mark.load, pytest.mark.wide]
 
@@ -65,7 +65,7 @@ def share_results(peers):
         assert reader("get", id) == [0, 1]
 
 
-@pytest.mark.parametrize("release", releases_since(8), ids=str)
+@pytest.mark.parametrize("release", SUPPORTED, ids=str)
 def test_results_and_chords_are_shared_during_a_rolling_upgrade(tmp_path, release):
     source = find_package(release)
     with MixedCluster(tmp_path, source) as cluster, ExitStack() as stack:
@@ -88,8 +88,7 @@ def test_results_and_chords_are_shared_during_a_rolling_upgrade(tmp_path, releas
         assert [peer("get", id) for peer in peers for id in chords] == [[0, 1, 2]] * 4
         share_results(peers)
 
-        readers = peers if release.level >= 9 else [new]  # version 0.3 follows no links
         task, chord = new("send_task"), new("send_chord", 2)
         client.clear("celery", "ready")
-        for reader in readers:
+        for reader in peers:
             assert [reader("state", task), reader("state", chord)] == ["REVOKED", "FAILURE"]

@@ -7,10 +7,10 @@ from typing import get_args, get_type_hints
 import msgspec
 import pytest
 
-from raftd.jobs.model.job import JobState
-from raftd.jobs.snapshot.read import load
-from raftd.jobs.snapshot.write import dump
-from raftd.schema.levels import Since
+from raftd.protocol.schema.levels import Since
+from raftd.server.jobs.model.job import JobState
+from raftd.server.jobs.snapshot.read import load
+from raftd.server.jobs.snapshot.write import dump
 from tests.releases.structs import (
     Example,
     extends,
@@ -129,7 +129,7 @@ def check_fields(piece, loaded, **expected):
     for name, value in expected.items():
         found = getattr(loaded if hasattr(loaded, name) else loaded.activity, name)
         assert found == value, (
-            f"raftd.jobs.snapshot.read.{piece}: {name} is {found} now, it was {value}"
+            f"raftd.server.jobs.snapshot.read.{piece}: {name} is {found} now, it was {value}"
         )
 
 
@@ -170,5 +170,5 @@ def test_rows_of_a_snapshot():
     for (name, piece), written in zip(PIECES.items(), dump(machine), strict=True):
         row = msgspec.msgpack.decode(written)
         assert extends(row, piece), (
-            f"raftd.jobs.snapshot.read.{name}: {piece} is written as {row} now"
+            f"raftd.server.jobs.snapshot.read.{name}: {piece} is written as {row} now"
         )

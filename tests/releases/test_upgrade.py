@@ -1,4 +1,4 @@
-"""A running cluster of a released version is upgraded, and downgraded again, one node at a time."""
+"""A running cluster of a released version is upgraded, one node at a time or all at once."""
 
 from __future__ import annotations
 
@@ -6,19 +6,19 @@ import json
 import os
 import threading
 import time
+from contextlib import closing
 
 import pytest
 
-from raftd.client import Client, Refused
+from raftd.client import Client
 from raftd.lab.chaos.python_clients import ClientWorkload
-from raftd.schema.levels import FEATURE_LEVEL
+from raftd.protocol.schema.levels import FEATURE_LEVEL, TOO_OLD
 from raftd.testing.local_cluster import wait_for
 from tests.clusters.mixed_cluster import BODY, MixedCluster
 from tests.packages.cli.harness import run
-from tests.releases.versions import RELEASED, find_package, releases_since
+from tests.packages.work.harness import Workers
+from tests.releases.versions import SUPPORTED, find_package, find_release
 
-#: The releases from which a rolling upgrade is supported.
-ROLLING = releases_since(6)
 MAX_PAUSE_S = 10.0
 
 
@@ -46,7 +46,7 @@ class Producer(threading.Thread):
 
 
 @pytest.mark.load
-@pytest.mark.parametrize("release", ROLLING, ids=str)
+@pytest.mark.parametrize("release", SUPPORTED, ids=str)
 def test_rolling_upgrade_and_downgrade_lose_no_jobs(tmp_path, release):
     released = find_package(release)
     jobs = ClientWorkload(pause_s=0.02)
@@ -103,27 +103,52 @@ def test_rolling_upgrade_and_downgrade_lose_no_jobs(tmp_path, release):
     assert producer.longest_s < MAX_PAUSE_S
 
 
-@pytest.mark.load
-def test_new_fields_are_rejected_until_all_nodes_are_upgraded(tmp_path):
-    def connect(node):
-        return Client("raftd://{}:{}".format(*cluster.address(node, "client")))
+PROGRAM = """
+import time
+from raftd.tasks import App
 
-    cluster = MixedCluster(tmp_path, find_package(RELEASED[6]))
-    cluster.is_released |= {1: False, 2: False}
-    with cluster:
-        cluster.leader()
-        with connect(1) as new, connect(3) as old:
-            for attempts, writer, reader in ((1, new, old), (2, old, new)):
-                writer.set_policy("mail", {"max_attempts": attempts})
-                assert reader.policy("mail").policy.max_attempts == attempts
-                with pytest.raises(Refused, match="upgrade"):
-                    writer.set_policy("mail", {"expires_s": 60})
+app = App("shop")
+
+@app.task(time_limit_s=0.2, max_attempts=1, rate=50, ordered=True, cron="0 0 1 1 *")
+def slow() -> None:
+    time.sleep(1)
+"""
 
 
 @pytest.mark.load
-def test_cluster_of_the_first_release_is_upgraded_by_a_full_restart(tmp_path):
-    source = find_package(RELEASED[1])
-    with MixedCluster(tmp_path, source) as cluster:
+@pytest.mark.parametrize("release", SUPPORTED, ids=str)
+def test_new_programs_have_the_same_effect_on_old_and_new_nodes(tmp_path, release):
+    (tmp_path / "shop.py").write_text(PROGRAM)
+    with MixedCluster(tmp_path, find_package(release)) as cluster:
+        cluster.upgrade(1)
+        url = "raftd://{}:{}".format(*cluster.address(1, "client"))
+        with Client(url) as client, closing(Workers(tmp_path, url, "")) as workers:
+            workers.start_app("shop:app")
+            id = client.put("shop.slow", "{}", key="order-1", time_limit=0.2)
+            assert client.wait(id, 60).outcome == "dead"
+            wait_for(lambda: client.schedule("shop.slow"))
+        found = []
+        for node in cluster.nodes:
+            with Client("raftd://{}:{}".format(*cluster.address(node, "client"))) as client:
+                job, policy = client.peek(id), client.policy("shop.slow")
+                found.append((job.state, job.failed_attempts[0].error, policy))
+        scrubbed = run("scrub", "--json", "--url", url)
+        assert [row["result"]["state"] for row in json.loads(scrubbed.stdout)] == ["agrees"] * 3
+        assert found == found[:1] * 3
+
+
+@pytest.mark.load
+@pytest.mark.parametrize(
+    ("name", "refusal"),
+    [
+        ("0.1.0-level-1", "version 1 of the peer protocol is not supported"),
+        ("0.5.0-level-10", TOO_OLD),
+        ("0.7.0-level-11", TOO_OLD),
+    ],
+    ids=lambda text: text.split()[0],
+)
+def test_older_cluster_is_refused_and_then_upgraded_by_a_full_restart(tmp_path, name, refusal):
+    with MixedCluster(tmp_path, find_package(find_release(name))) as cluster:
         cluster.leader()
         client = cluster.client(1)
         jobs = [client.put(b"job") for _ in range(3)]
@@ -131,8 +156,10 @@ def test_cluster_of_the_first_release_is_upgraded_by_a_full_restart(tmp_path):
         cluster.running.pop(3).stop()
         cluster.is_released[3] = False
         cluster.start(3)
-        refused = "version 1 of the peer protocol is not supported"
-        wait_for(lambda: refused in cluster.log(3), description="the refusal between the versions")
+        wait_for(lambda: refusal in cluster.log(3), description="the refusal between the versions")
+        client = cluster.client(1)
+        jobs.append(client.put(b"job"))  # the older nodes continue without it
+        client.close()
         for node in cluster.nodes:
             cluster.running.pop(node).stop()
             cluster.is_released[node] = False

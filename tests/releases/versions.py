@@ -14,6 +14,8 @@ from typing import NamedTuple
 
 import pytest
 
+from raftd.protocol.schema.levels import MIN_LEVEL
+
 REPOSITORY = Path(__file__).parents[2]
 RECORDED = Path(__file__).parent / "recorded"
 
@@ -37,6 +39,7 @@ RELEASES = [
     Release("0.5.0", "55e065e", 10),
     Release("0.6.0", "ca79c16", 11),
     Release("0.7.0", "98d6c53", 11),
+    Release("0.8.0", "1161f3f", 12),
 ]
 #: The last release of each feature level.
 RELEASED = {release.level: release for release in RELEASES}
@@ -46,8 +49,12 @@ def releases_since(level: int) -> list[Release]:
     return [release for release in RELEASES if release.level >= level]
 
 
+#: The releases whose nodes and programs work beside those of this version.
+SUPPORTED = releases_since(MIN_LEVEL)
+
+
 def find_release(name: str) -> Release:
-    """Return the release with a name such as `0.7.0-level-11`."""
+    """Return the release with a name such as `0.8.0-level-12`."""
     return {str(release): release for release in RELEASES}[name]
 
 
@@ -59,7 +66,10 @@ def find_package(release: Release) -> Path:
         directory.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(dir=directory.parent) as temporary:
             (new := Path(temporary, "new")).mkdir()
-            extract_source(release, new, "raftd")
+            extract_source(release, new, "raftd", "twisted_plugins")
+            # `twistd` must find the plugin of this release, which names one of its modules.
+            (new / "twisted").mkdir()
+            (new / "twisted_plugins").rename(new / "twisted/plugins")
             with suppress(OSError):  # another process was faster
                 new.rename(directory)
     return directory

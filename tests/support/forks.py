@@ -211,17 +211,17 @@ def _hasten() -> None:
 
     from msgspec.structs import force_setattr
 
-    from raftd.limits import LIMITS, TICK_MS
+    from raftd.common.limits import LIMITS, TICK_MS
 
     ticks = int(SHORT_INTERVAL_S * 1000) // TICK_MS
     values = {
         "common.passwords._N": CHEAP_SCRYPT_N,
-        "backups.encryption._SCRYPT_N": CHEAP_SCRYPT_N,
-        "web.events.EVENT_HEARTBEAT_S": SHORT_INTERVAL_S,
-        "server.network.CERTIFICATE_CHECK_S": SHORT_INTERVAL_S,
-        "daemon.service.CLOCK_CHECK_S": SHORT_INTERVAL_S,
-        "node.snapshots.timing.SNAPSHOT_RETRY_TICKS": ticks,
-        "node.snapshots.timing.RECLAIM_TICKS": ticks,
+        "server.backups.encryption._SCRYPT_N": CHEAP_SCRYPT_N,
+        "server.web.events.EVENT_HEARTBEAT_S": SHORT_INTERVAL_S,
+        "server.listeners.network.CERTIFICATE_CHECK_S": SHORT_INTERVAL_S,
+        "server.daemon.service.CLOCK_CHECK_S": SHORT_INTERVAL_S,
+        "server.node.snapshots.timing.SNAPSHOT_RETRY_TICKS": ticks,
+        "server.node.snapshots.timing.RECLAIM_TICKS": ticks,
     }
     for name, value in values.items():
         patch(f"raftd.{name}", value).start()  # unlike an assignment, fails if the name has moved
@@ -239,13 +239,13 @@ if __name__ == "__main__":
     import raftd.cli.cluster.status
     import raftd.client.blocking
     import raftd.common.console_width
-    import raftd.daemon.process
-    import raftd.daemon.service
-    import raftd.pki.certificate_loader
-    import raftd.server.runtime.log_format
-    import raftd.server.tls.endpoint
-    import raftd.server.tls.listener
-    import raftd.tap  # noqa: F401
+    import raftd.server.daemon.process
+    import raftd.server.daemon.service
+    import raftd.server.listeners.runtime.log_format
+    import raftd.server.listeners.tls.endpoint
+    import raftd.server.listeners.tls.listener
+    import raftd.server.pki.certificate_loader
+    import raftd.server.tap  # noqa: F401
     from raftd.cli.main import main
 
     list(getPlugins(IServiceMaker))  # imports them

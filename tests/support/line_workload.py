@@ -11,8 +11,8 @@ import time
 
 import greenstalk
 
-from raftd.client.url import HostPort
 from raftd.lab.workload import Workload
+from raftd.protocol.connection.url import HostPort
 
 #: Errors of greenstalk after a lost connection: an incomplete reply fails an assertion.
 _LOST = (OSError, AssertionError)

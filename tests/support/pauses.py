@@ -6,7 +6,7 @@ import gc
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from raftd.server.runtime.garbage_collector import _DISABLED_THRESHOLD, _YOUNG_THRESHOLD
+from raftd.server.listeners.runtime.garbage_collector import _DISABLED_THRESHOLD, _YOUNG_THRESHOLD
 
 
 @contextmanager

@@ -7,8 +7,8 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from raftd.system.cgroups import list_cgroups
-from raftd.system.memory import PROC
+from raftd.common.system.cgroups import list_cgroups
+from raftd.common.system.memory import PROC
 
 #: The files with a quota and its period, in versions 2 and 1 of cgroups.
 _QUOTA_FILES = (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us"))

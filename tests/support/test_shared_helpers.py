@@ -21,10 +21,10 @@ def find_imported_tests(source: str) -> list[str]:
 @pytest.mark.parametrize(
     "statement",
     [
-        "import tests.packages.jobs.test_machine",
-        "from tests.packages.jobs.test_machine import Queue",
-        "from tests.packages.jobs import test_machine as machine",
-        "from tests.packages.jobs import (\n    harness,\n    test_machine,\n)",
+        "import tests.packages.server.jobs.test_machine",
+        "from tests.packages.server.jobs.test_machine import Queue",
+        "from tests.packages.server.jobs import test_machine as machine",
+        "from tests.packages.server.jobs import (\n    harness,\n    test_machine,\n)",
         "def f():\n    from .test_machine import *",
     ],
 )

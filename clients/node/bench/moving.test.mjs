@@ -163,7 +163,7 @@ describe("moving from BullMQ", { concurrency: true }, () => {
     assert.notEqual(await put(), id);
   });
 
-  test("wait needs retainMs for a result, and does not reject after a failure", async (t) => {
+  test("wait returns the result, and does not reject after a failure", async (t) => {
     const { tube, own, bull, work, queue } = open(t);
     const events = own(new QueueEvents(tube, { connection }));
     await events.waitUntilReady();
@@ -173,10 +173,9 @@ describe("moving from BullMQ", { concurrency: true }, () => {
     const ours = async (json) => queue.wait(await queue.put(tube, { json }));
     assert.deepEqual(
       [await theirs({ result: "a" }), (await ours({ result: "a" })).text],
-      ["a", ""],
+      ["a", "a"],
     );
-    await queue.setPolicy(tube, { retainMs: 600_000, maxAttempts: 1 });
-    assert.equal((await ours({ result: "a" })).text, "a");
+    await queue.setPolicy(tube, { maxAttempts: 1 });
     await assert.rejects(theirs({}), /broken/);
     assert.equal((await ours({})).outcome, "dead");
   });
@@ -289,7 +288,6 @@ describe("moving from BullMQ", { concurrency: true }, () => {
 
   test("a flow is a parent with children", async (t) => {
     const { tube, own, work, queue } = open(t);
-    await queue.setPolicy(tube, { retainMs: 600_000 });
     const step = (data, children) => ({ name: "job", queueName: tube, data, children });
     await own(new FlowProducer({ connection })).add(step(0, [step(1), step(2)]));
     const parent = await queue.openParent(tube, { json: 0 });

@@ -1,9 +1,15 @@
 /** One run of a handler, from its start until its outcome is committed. */
 
+import { AsyncLocalStorage } from "node:async_hooks";
 import { setTimeout as sleep } from "node:timers/promises";
-import type { Change, Put, Request } from "./core/protocol.js";
+import type { Change, Put, Request, Result } from "./core/protocol.js";
 import * as protocol from "./core/protocol.js";
-import type { OutcomeCallback, Reservation, Subscription } from "./core/subscription.js";
+import {
+  ABORT_TIMEOUT_MS,
+  type OutcomeCallback,
+  type Reservation,
+  type Subscription,
+} from "./core/subscription.js";
 import {
   type AbortReason,
   JobAborted,
@@ -24,16 +30,25 @@ import {
   lacksRoom,
   toOutcome,
   toResult,
+  verdictFor,
 } from "./outcomes.js";
 import { type Tracing, tracePut } from "./tracing.js";
 import { kindOf } from "./verdicts.js";
 
-/** The time that a handler has to end after its signal, before it loses its slot. */
-const ABORT_TIMEOUT_MS = 5000;
 /** The longest wait for room for a job's successors. The cluster then postpones the job. */
 const ROOM_TIMEOUT_MS = 10_000;
 const FIRST_ROOM_DELAY_MS = 50;
 const MAX_ROOM_DELAY_MS = 1000;
+
+/** The pending puts of the running handler. */
+const handlerPuts = new AsyncLocalStorage<Set<Promise<unknown>>>();
+
+/** Make the job of the running handler, if any, wait for `put`. */
+export function trackPut<T>(put: Promise<T>): Promise<T> {
+  const pending = handlerPuts.getStore();
+  pending?.add(put);
+  return pending ? put.finally(() => pending.delete(put)) : put;
+}
 
 export interface AttemptHost {
   readonly subscription: Subscription;
@@ -55,10 +70,13 @@ export class Attempt implements JobContext, JournalHost {
   readonly #successors: Put[] = [];
   readonly #startedAt = performance.now();
   #aborted: JobAborted | undefined;
-  #isPastGrace = false;
+  /** Whether the handler has had its time, so that it can no longer complete the job. */
+  #isLate = false;
+  #isTimedOut = false;
   /** Stops waiting for the handler. Undefined once the handler has ended. */
   #end: ((ending: Ending) => void) | undefined;
-  #abortTimer: NodeJS.Timeout | undefined;
+  #detachTimer: NodeJS.Timeout | undefined;
+  #abandonTimer: NodeJS.Timeout | undefined;
   #journal: AttemptJournal | undefined;
   /** Receives the handler's own ending. Undefined once it has ended or halted. */
   #conclude: ((ending: Ending) => void) | undefined;
@@ -82,7 +100,7 @@ export class Attempt implements JobContext, JournalHost {
     const end = (ending: Ending) => {
       // A handler can give up by returning, even without reading its signal: the application may
       // have its own flag. The job must then not count as done.
-      const hasGivenUp = "value" in ending && (this.#isPastGrace || kindOf(ending.value));
+      const hasGivenUp = "value" in ending && (this.#isLate || kindOf(ending.value));
       this.#end?.(hasGivenUp ? { thrown: ending.value } : ending);
     };
     if (tracing) void capture(() => tracing.process(this.#job, () => this.#runTraced()), end);
@@ -103,10 +121,12 @@ export class Attempt implements JobContext, JournalHost {
       if (this.#journal) void this.#journal.conclude(ending).then(end);
       else end(ending);
     };
-    void capture(
-      () => this.host.handler(this.#job),
-      (ending) => this.#conclude?.(ending),
-    );
+    const puts = new Set<Promise<unknown>>();
+    const returned = (ending: Ending) => {
+      if ("thrown" in ending || !puts.size) this.#conclude?.(ending);
+      else void capture(() => Promise.all(puts).then(() => ending.value), returned);
+    };
+    void capture(() => handlerPuts.run(puts, () => this.host.handler(this.#job)), returned);
   }
 
   reportProgress(fraction: number, text: string): void {
@@ -135,7 +155,7 @@ export class Attempt implements JobContext, JournalHost {
   }
 
   get isLastAttempt(): boolean {
-    return this.#job.isLastAttempt === true;
+    return this.#job.isLastAttempt;
   }
 
   get isStopping(): boolean {
@@ -161,12 +181,22 @@ export class Attempt implements JobContext, JournalHost {
   // -- the end of the attempt ---------------------------------------------------------------------
 
   abort(reason: AbortReason): void {
+    if (reason === "timeLimit" && this.#isTimedOut) return;
     const aborted = new JobAborted(reason);
     this.#aborted ??= aborted;
-    this.#isPastGrace ||= reason === "stopped";
+    this.#isTimedOut ||= reason === "timeLimit";
+    this.#isLate ||= reason === "stopped" || reason === "timeLimit";
     if (!this.#end) return;
     this.#controller.abort(aborted);
-    this.#abortTimer ??= setTimeout(() => this.abandon(), ABORT_TIMEOUT_MS);
+    if (reason === "cancelled")
+      this.#detachTimer ??= setTimeout(() => this.#detach(), ABORT_TIMEOUT_MS);
+    else this.#abandonTimer ??= setTimeout(() => this.abandon(), ABORT_TIMEOUT_MS);
+  }
+
+  /** Free the slot of a cancelled job. It stays reserved, because its handler can still succeed. */
+  #detach(): void {
+    this.#freeSlot();
+    this.warn("the handler ignores its signal, so the job is cancelled only when the handler ends");
   }
 
   /** Release the job of an aborted handler that has not ended, and report the handler. */
@@ -181,7 +211,8 @@ export class Attempt implements JobContext, JournalHost {
   async #finish(ending: Ending): Promise<void> {
     const { host, reservation } = this;
     this.#end = undefined;
-    clearTimeout(this.#abortTimer);
+    clearTimeout(this.#detachTimer);
+    clearTimeout(this.#abandonTimer);
     const pause = this.#journal?.pause;
     // A job with successors keeps its slot until they are accepted, so a full pipeline slows down.
     if ("thrown" in ending || pause || !this.#successors.length) this.#freeSlot();
@@ -212,6 +243,11 @@ export class Attempt implements JobContext, JournalHost {
   }
 
   async #fail(thrown: unknown, isPostponed = false): Promise<void> {
+    if (this.#aborted?.reason === "timeLimit") {
+      const message = `the time limit of ${this.reservation.timeLimitMs / 1000} s was exceeded`;
+      await this.#report(protocol.fail(this.reservation, { message, stack: "" }, 0));
+      return this.#failed(this.#aborted);
+    }
     if (this.#aborted) {
       // A release counts no failure. If the job was cancelled, the cluster then removes it.
       return this.#report(protocol.release([this.reservation]));
@@ -222,7 +258,7 @@ export class Attempt implements JobContext, JournalHost {
   }
 
   #failed(thrown: unknown, isPostponed = false): void {
-    const kind = kindOf(thrown);
+    const kind = verdictFor(thrown);
     const isLast = this.isLastAttempt && kind !== "Bury" && !isPostponed;
     const isDead = isLast || kind === "DeadLetter" || isStepFailed(thrown);
     this.host.failed(this.#job, asError(thrown), isDead, this.#failedStep);
@@ -241,23 +277,24 @@ export class Attempt implements JobContext, JournalHost {
 
   /** The work is done, so a result that cannot be stored must not make the job run again. */
   async #deleteWithResult(value: unknown): Promise<void> {
-    let result: Buffer | undefined;
+    let result: Result | undefined;
     try {
       result = toResult(value);
     } catch (error) {
+      result = "unconvertible";
       this.#resultDropped(error);
     }
     try {
       await this.#delete(result);
     } catch (error) {
       const mayBeTheResult = error instanceof TooLarge || (error as Error).constructor === Refused;
-      if (!result || !mayBeTheResult) throw error;
-      await this.#delete(undefined);
+      if (!Buffer.isBuffer(result) || !mayBeTheResult) throw error;
+      await this.#delete("too-large");
       this.#resultDropped(error);
     }
   }
 
-  #delete(result: Buffer | undefined): Promise<void> {
+  #delete(result: Result | undefined): Promise<void> {
     if (this.#successors.length) return this.#deleteAndPut(result);
     if (result) return this.#report(protocol.remove([this.reservation], result));
     return this.#commit((done) => this.host.subscription.delete(this.reservation, done));
@@ -268,7 +305,7 @@ export class Attempt implements JobContext, JournalHost {
     this.host.error(new RaftdError(message, { cause }));
   }
 
-  async #deleteAndPut(result: Buffer | undefined): Promise<void> {
+  async #deleteAndPut(result: Result | undefined): Promise<void> {
     const { reservation } = this;
     // The wait must not make the attempt exceed its time limit.
     const limitLeftMs = this.#startedAt + (reservation.timeLimitMs || Infinity) - performance.now();

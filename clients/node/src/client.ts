@@ -1,6 +1,7 @@
 import { setMaxListeners } from "node:events";
 import { hostname } from "node:os";
 import * as check from "./arguments.js";
+import { trackPut } from "./attempt.js";
 import type {
   AnyJobInfo,
   CheckpointInfo,
@@ -152,9 +153,18 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
     throw new NotFound(`job ${id} is not an open parent; it may have expired or been cancelled`);
   }
 
-  /** Return the retained results of a parent's done children, in the order of their IDs. */
-  async childResults(id: number): Promise<JobResult[]> {
-    const step = (after: number) => protocol.childResults(check.jobId(id), after);
+  /**
+   * Return the results of a parent's children, in the order of their IDs. Rejects with `ResultGone`
+   * if a child has ended without success, or if its result is missing. With `partial`, such
+   * children are omitted.
+   */
+  async childResults(
+    id: number,
+    options: { partial?: boolean | undefined } = {},
+  ): Promise<JobResult[]> {
+    check.checkOptions(options, ["partial"]);
+    const isPartial = check.choice([true, false], "partial", options.partial ?? false);
+    const step = (after: number) => protocol.childResults(check.jobId(id), after, !isPartial);
     const results = [];
     for await (const result of this.#paginate(0, step)) results.push(result);
     return results;
@@ -183,7 +193,7 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
    */
   async sendSignal(id: number, name: string, options: { json?: unknown } = {}): Promise<boolean> {
     check.checkOptions(options, ["json"]);
-    const body = encode(options.json);
+    const body = encode(options.json, "json");
     return await this.#call(protocol.signal(check.jobId(id), check.stepName(name), body));
   }
 
@@ -391,7 +401,8 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
       (each) => each !== this.#driver.session && [...each.listeners].some((one) => one.holdsJobs),
     );
     const traced = tracePut(put, this.#hooks.tracing);
-    return this.#call(protocol.put(isFollowUp ? { ...traced, isFollowUp } : traced), signal);
+    const request = protocol.put(isFollowUp ? { ...traced, isFollowUp } : traced);
+    return trackPut(this.#call(request, signal));
   }
 
   async *#paginate<Item, Position>(

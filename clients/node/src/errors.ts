@@ -20,7 +20,10 @@ export class Refused extends RaftdError {}
 /** The job or tube does not exist. */
 export class NotFound extends Refused {}
 
-/** The results of a parent's children were dropped for lack of space. */
+/**
+ * A result is missing, or the results of a parent's children are incomplete. The message states the
+ * cause. If a handler does not catch this, its job is buried.
+ */
 export class ResultGone extends NotFound {}
 
 /** A job or its result exceeds the cluster's size limit. */

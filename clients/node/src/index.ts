@@ -5,6 +5,7 @@
  * current time, and returns the bytes to send. Read it from the bottom up:
  *
  *     msgpack.ts, frames.ts   bytes
+ *     json.ts, content.ts     payloads and results
  *     protocol.ts             requests and replies
  *     link.ts                 connections (with nodes.ts, the choice of a node)
  *     session.ts              requests that outlive connections (with batching.ts)
@@ -48,6 +49,7 @@ export type {
   Payload,
   PutManyOptions,
   PutOptions,
+  SuccessorOptions,
   UniqueOptions,
 } from "./puts.js";
 export type { Schedule, ScheduleInfo } from "./schedules.js";

@@ -1,7 +1,7 @@
 import * as check from "./arguments.js";
 import { Content } from "./core/content.js";
-import { type Children, type Delivery, type Put, toDate } from "./core/protocol.js";
-import { type JobOptions, type Payload, toJob } from "./puts.js";
+import type { Children, Delivery, Put } from "./core/protocol.js";
+import { type Payload, type SuccessorOptions, toSuccessor } from "./puts.js";
 import {
   allowLateAwait,
   type Child,
@@ -35,8 +35,8 @@ export class Job<Data = Untyped, Tubes = Untyped, Tube = string> extends Content
   readonly tube: Tube;
   /** The number of this attempt, from 1. Only failures increase it, and a stored step resets it. */
   readonly attempt: number;
-  /** Whether the job is dead if this attempt fails. Undefined until all nodes have raftd 0.8.0. */
-  readonly isLastAttempt: boolean | undefined;
+  /** Whether the job is dead if this attempt fails. */
+  readonly isLastAttempt: boolean;
   readonly priority: number;
   readonly group: string;
   readonly headers: Readonly<Record<string, string>>;
@@ -66,9 +66,9 @@ export class Job<Data = Untyped, Tubes = Untyped, Tube = string> extends Content
     this.children = reservation.children;
   }
 
-  /** The time of the put. Undefined until all nodes have raftd 0.8.0. */
-  get createdAt(): Date | undefined {
-    return toDate(this.#context.reservation.createdMs);
+  /** The time of the put. */
+  get createdAt(): Date {
+    return new Date(this.#context.reservation.createdMs);
   }
 
   /** Aborted with a `JobAborted` when the handler must stop. */
@@ -87,10 +87,10 @@ export class Job<Data = Untyped, Tubes = Untyped, Tube = string> extends Content
   /** Put a job when the handler returns, in the same atomic operation that completes this job. */
   addSuccessor<Next extends keyof Tubes & string>(
     tube: Next,
-    options: Payload<Tubes[Next]> & JobOptions,
+    options: Payload<Tubes[Next]> & SuccessorOptions,
   ): void {
     this.#steps?.checkOutsideStep("addSuccessor()");
-    this.#context.addSuccessor(toJob(tube, options as Payload & JobOptions));
+    this.#context.addSuccessor(toSuccessor(tube, options as Payload & SuccessorOptions));
   }
 
   /**

@@ -19,14 +19,15 @@ import {
   OutcomeUnknown,
   RaftdError,
   Refused,
+  ResultGone,
   StepFailed,
   TooLarge,
   Unreachable,
 } from "./errors.js";
-import { describe, type Ending, isStepFailed, lacksRoom } from "./outcomes.js";
+import { describe, type Ending, isStepFailed, lacksRoom, verdictFor } from "./outcomes.js";
 import { encode, type Journal } from "./steps.js";
 import { type Tracing, tracePut } from "./tracing.js";
-import { Bury, DeadLetter, kindOf, type Snooze } from "./verdicts.js";
+import { DeadLetter, kindOf, type Snooze } from "./verdicts.js";
 
 /** The time until a job checks again for an event that does not wake it. */
 const POLL_MS = 5000;
@@ -38,7 +39,6 @@ const MAX_RETRY_MS = 500;
  */
 const [TURNS_TO_REJECT, TURNS_TO_HALT] = [1, 2];
 
-const TOO_OLD = "steps need feature level 12; upgrade all nodes to version 0.8.0";
 const TOO_FULL = "steps cannot begin until other jobs have finished, because the memory is full";
 
 /** What a journal needs from its attempt. */
@@ -144,7 +144,7 @@ export class AttemptJournal implements Journal {
 
   #isFinal(thrown: unknown): boolean {
     if (this.#error || this.#isClosed || this.host.signal.aborted) return false;
-    const kind = kindOf(thrown) ?? "Retry";
+    const kind = verdictFor(thrown) ?? "Retry";
     return kind === "DeadLetter" || (kind === "Retry" && this.host.isLastAttempt);
   }
 
@@ -215,9 +215,9 @@ export class AttemptJournal implements Journal {
       // A child that was replayed after its death has no parent that it could wake.
       return end ? nextPoll() : Infinity;
     }
-    if (end === "unknown") throw new Bury(`the outcome of the child, job ${id}, is unknown`);
-    if (end.outcome !== "done" || !end.error) return end;
-    throw new Bury(`the child is done, but has no result: ${end.error}`);
+    if (end === "unknown") throw new ResultGone(`the outcome of the child, job ${id}, is unknown`);
+    if (end.resultGone) throw new ResultGone(`the child, job ${id}, is done, but ${end.error}`);
+    return end;
   }
 
   reject(mistake: DeadLetter, step: string): void {
@@ -257,11 +257,10 @@ export class AttemptJournal implements Journal {
     if (job.checkpoints !== undefined) {
       return isStopping && this.#hasAdvanced ? { change: protocol.snooze(job, 0) } : undefined;
     }
-    const reason = job.createdMs === undefined ? TOO_OLD : TOO_FULL;
-    this.host.warn(`postponed: ${reason}`);
+    this.host.warn(`postponed: ${TOO_FULL}`);
     const isOnlyAttempt = job.isLastAttempt && !job.failures; // a postponement would use it up
     return {
-      change: isOnlyAttempt ? protocol.snooze(job, POLL_MS) : protocol.postpone(job, reason),
+      change: isOnlyAttempt ? protocol.snooze(job, POLL_MS) : protocol.postpone(job, TOO_FULL),
     };
   }
 
@@ -355,7 +354,7 @@ export class AttemptJournal implements Journal {
     }
     [this.pause, this.failedStep] = [undefined, error.step];
     if ("thrown" in own && !isStepFailed(own.thrown)) return own;
-    if (!kindOf(error.thrown) && !this.host.signal.aborted) {
+    if (!verdictFor(error.thrown) && !this.host.signal.aborted) {
       this.host.warn(
         `the handler has ignored an error of step "${error.step}", but the step will be retried; ` +
           "catch only StepFailed, which follows the last attempt, or catch the error in the step",

@@ -2,9 +2,10 @@
 
 import { inspect } from "node:util";
 import { isNativeError, isUint8Array } from "node:util/types";
+import { stringify } from "./core/json.js";
 import type { Change, Delivery, Failure } from "./core/protocol.js";
 import * as protocol from "./core/protocol.js";
-import { OverQuota, StepFailed, TubeFull } from "./errors.js";
+import { OverQuota, ResultGone, StepFailed, TubeFull } from "./errors.js";
 import { kindOf, type Retry, type Snooze } from "./verdicts.js";
 
 const MAX_MESSAGE_LENGTH = 1024;
@@ -16,13 +17,8 @@ export type Ending<T = unknown> = { value: T } | { thrown: unknown };
 /** Return the result to store, or undefined if there is none. Throws if it cannot be encoded. */
 export function toResult(value: unknown): Buffer | undefined {
   if (value === undefined || value === null) return undefined;
-  return Buffer.from(typeof value === "string" || isUint8Array(value) ? value : stringify(value));
-}
-
-export function stringify(value: unknown): string {
-  const json = JSON.stringify(value);
-  if (json === undefined) throw new TypeError(`a ${typeof value} cannot be encoded as JSON`);
-  return json;
+  const isRaw = typeof value === "string" || isUint8Array(value);
+  return Buffer.from(isRaw ? value : stringify(value, "result"));
 }
 
 /** Return the operation for a job whose handler has thrown, and whether it records a failure. */
@@ -37,7 +33,7 @@ export function toOutcome(
     return { change, isFailure: true };
   }
   const failure = step ? inStep(step, describe(thrown)) : describe(thrown);
-  switch (kindOf(thrown)) {
+  switch (verdictFor(thrown)) {
     case "Snooze":
       return { change: protocol.snooze(job, (thrown as Snooze).delayMs), isFailure: false };
     case "Retry":
@@ -49,6 +45,11 @@ export function toOutcome(
     default:
       return { change: protocol.fail(job, failure), isFailure: true };
   }
+}
+
+/** Return the kind of verdict that a thrown value implies. No retry would find a missing result. */
+export function verdictFor(thrown: unknown): ReturnType<typeof kindOf> {
+  return isNativeError(thrown) && thrown instanceof ResultGone ? "Bury" : kindOf(thrown);
 }
 
 /** The dashboard and the commands find the failed step by this prefix. */

@@ -19,12 +19,12 @@ export interface Policy {
   maxJobs?: number | undefined;
   maxBytes?: number | undefined;
   overflow?: "reject" | "drop_oldest" | "dead_letter_oldest" | undefined;
-  /** Jobs per second, of which `burst` can start at once. */
+  /** Jobs per second, of which `burst` can start at once. The default suits the rate. */
   rate?: number | undefined;
   burst?: number | undefined;
   /** The number of jobs that all workers together can run at the same time. */
   concurrency?: number | undefined;
-  /** The time for which the results of jobs are kept. */
+  /** The time for which results are kept. 0 discards them. The default is up to an hour. */
   retainMs?: number | undefined;
   defaultTtrMs?: number | undefined;
   defaultPriority?: number | undefined;
@@ -34,6 +34,7 @@ export interface Policy {
   groupConcurrency?: number | undefined;
   /** Whether the jobs of a group run one at a time, in order. */
   ordered?: boolean | undefined;
+  /** Whether an ordered group stops at a dead job, which is the default, or continues. */
   onDead?: "continue" | "hold" | undefined;
   maxWaitMs?: number | undefined;
   /** Whether a record of each finished job is kept for `retainMs`. */
@@ -45,6 +46,10 @@ export interface Policy {
 const THOUSANDTHS = 1000;
 /** The position of the rate in jobs per second, which is 0 if the rounded rate is exact. */
 const EXACT_RATE = 24;
+/** The position of the flag for a `retainMs` of 0, whose own field would mean the default. */
+const DISCARDS_RESULTS = 25;
+/** The position of the flag for an omitted `burst`, whose own field is then 1. */
+const HAS_DEFAULT_BURST = 26;
 const MIN_RATE = 1e-8;
 const { MAX_SAFE_INTEGER } = Number;
 // biome-ignore lint/suspicious/noExplicitAny: each field has its own type
@@ -64,7 +69,7 @@ const FIELDS: Record<Exclude<keyof Policy, "backoff">, [number, unknown, Convert
   rate: [10, 0, (name, value) => toThousandths(name, value, MIN_RATE)],
   burst: [11, 1, count],
   concurrency: [12, 0, count],
-  retainMs: [13, 0, check.limit],
+  retainMs: [13, 0, check.duration],
   defaultTtrMs: [14, 0, (name, value) => check.duration(name, value, 1000)],
   defaultPriority: [15, null, (name, value) => check.integer(name, value, 0, 0xffff_ffff)],
   expiresMs: [16, 0, check.limit],
@@ -85,8 +90,11 @@ export function encodePolicy(policy: Policy): Fields {
     const value = policy[name as keyof Policy];
     fields[position] = value === undefined ? omitted : convert(name, value);
   }
+  if (policy.onDead === undefined) fields[FIELDS.onDead[0]] = policy.ordered ?? false;
   const { rate = 0 } = policy;
   fields[EXACT_RATE] = fields[FIELDS.rate[0]] / THOUSANDTHS === rate ? 0 : rate;
+  fields[DISCARDS_RESULTS] = policy.retainMs === 0;
+  fields[HAS_DEFAULT_BURST] = rate > 0 && policy.burst === undefined;
   return fields;
 }
 
@@ -99,7 +107,9 @@ export function decodePolicy(fields: Fields): Policy {
   if (factor) policy.backoff = { initialMs: delays[0], factor: factor / THOUSANDTHS, maxMs };
   else if (delays.length) policy.backoff = delays;
   if (policy.rate) policy.rate = fields[EXACT_RATE] || policy.rate / THOUSANDTHS;
-  if (policy.onDead) policy.onDead = "hold";
+  if (policy.rate && !fields[HAS_DEFAULT_BURST]) policy.burst ??= 1;
+  if (fields[DISCARDS_RESULTS]) policy.retainMs = 0;
+  if (policy.ordered) policy.onDead = policy.onDead ? "hold" : "continue";
   return policy;
 }
 

@@ -2,6 +2,7 @@
 
 import { isUint8Array } from "node:util/types";
 import * as check from "./arguments.js";
+import { stringify } from "./core/json.js";
 import type { Put, Unique } from "./core/protocol.js";
 
 const DEFAULT_PRIORITY = 65_536;
@@ -47,6 +48,11 @@ export interface PutManyOptions extends JobOptions {
 export interface PutOptions extends PutManyOptions {
   /** While the tube has a job with this key, the put returns the ID of that job. */
   unique?: string | UniqueOptions | undefined;
+}
+
+export interface SuccessorOptions extends JobOptions {
+  /** A unique key that is free, or that the successor takes over from the running job. */
+  unique?: string | Omit<UniqueOptions, "replace" | "maxDelayMs"> | undefined;
 }
 
 export interface ParentOptions extends JobOptions, Pick<PutManyOptions, "idempotencyKey"> {
@@ -100,7 +106,12 @@ export function toParent(tube: string, options: Payload & ParentOptions): Put {
   return { ...build(tube, [options], options), openMs };
 }
 
-/** Convert a successor or a scheduled job, which can have neither keys nor copies. */
+export function toSuccessor(tube: string, options: Payload & SuccessorOptions): Put {
+  check.checkOptions(options, [...PAYLOAD, ...JOB, "unique"]);
+  return build(tube, [options], options);
+}
+
+/** Convert a child or a scheduled job, which can have neither keys nor copies. */
 export function toJob(tube: string, options: Payload & JobOptions): Put {
   check.checkOptions(options, [...PAYLOAD, ...JOB]);
   return build(tube, [options], options);
@@ -114,7 +125,10 @@ function build(tube: string, payloads: Payload[], options: PutOptions): Put {
   const ttrMs = check.duration("ttrMs", options.ttrMs ?? DEFAULT_TTR_MS);
   return {
     tube: check.tubeName(tube),
-    jobs: payloads.map((payload) => [priority, delay, ttrMs, toBody(payload)]),
+    jobs: payloads.map((payload, index) => {
+      const name = payloads.length > 1 ? `payloads[${index}].json` : "json";
+      return [priority, delay, ttrMs, toBody(payload, name)];
+    }),
     idempotencyKey: idempotencyKey === undefined ? "" : check.key("idempotencyKey", idempotencyKey),
     unique: options.unique === undefined ? null : toUnique(options.unique),
     takesDefaultPriority: options.priority === undefined,
@@ -131,16 +145,14 @@ function build(tube: string, payloads: Payload[], options: PutOptions): Put {
   };
 }
 
-function toBody({ json, body }: Payload): Buffer {
+function toBody({ json, body }: Payload, name: string): Buffer {
   if ((json === undefined) === (body === undefined)) {
     throw new TypeError("a job needs either json or body");
   }
-  const value = body ?? JSON.stringify(json);
+  const value = body ?? stringify(json, name);
   // Bytes are copied, because the caller may reuse them before they are sent.
   if (typeof value === "string" || isUint8Array(value)) return Buffer.from(value);
-  throw body === undefined
-    ? check.invalid("json", "serializable", json)
-    : check.invalid("body", "a string or a Uint8Array", body);
+  throw check.invalid("body", "a string or a Uint8Array", body);
 }
 
 function toDelay({ delayMs, runAt }: JobOptions): number | Date {

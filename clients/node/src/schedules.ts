@@ -13,7 +13,7 @@ type Timing =
 interface ScheduleOptions<Tube>
   extends Pick<JobOptions, "priority" | "ttrMs" | "timeLimitMs" | "headers"> {
   tube: Tube;
-  /** With "one", a single job replaces the occurrences that were missed in an outage. */
+  /** By default, "one" job replaces the occurrences that were missed in an outage. */
   catchUp?: "none" | "one" | undefined;
   /** With "skip", no job is put while the previous job is unfinished. */
   overlap?: "allow" | "skip" | undefined;
@@ -42,7 +42,7 @@ const JOB = ["json", "body", "priority", "ttrMs", "timeLimitMs", "headers"];
 
 export function encodeSchedule(schedule: Schedule): Fields {
   check.checkOptions(schedule, [...SCHEDULE, ...JOB]);
-  const { tube, cron, zone, everyMs, at, catchUp = "none", overlap = "allow", ...job } = schedule;
+  const { tube, cron, zone, everyMs, at, catchUp, overlap = "allow", ...job } = schedule;
   if ([cron, everyMs, at].filter((value) => value !== undefined).length !== 1 || (zone && !cron)) {
     throw new TypeError("a schedule needs either cron with an optional zone, everyMs, or at");
   }
@@ -52,7 +52,8 @@ export function encodeSchedule(schedule: Schedule): Fields {
     ...[tube, put.jobs[0] as NewJob, cron === undefined ? "" : check.key("cron", cron)],
     ...[check.key("zone", zone ?? "UTC"), check.limit("everyMs", everyMs)],
     at === undefined ? 0 : Math.max(1, +check.date("at", at)),
-    check.choice(["none", "one"], "catchUp", catchUp) === "one",
+    // A one-time schedule is never missed, and would run again if its plan changed.
+    check.choice(["none", "one"], "catchUp", catchUp ?? (at ? "none" : "one")) === "one",
     check.choice(["allow", "skip"], "overlap", overlap) === "skip",
     ...[put.takesDefaultPriority, put.takesDefaultTtr, put.headers, put.timeLimitMs],
   ];

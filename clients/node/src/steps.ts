@@ -2,8 +2,9 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import * as check from "./arguments.js";
+import { parse, stringify } from "./core/json.js";
 import { EMPTY, type Put } from "./core/protocol.js";
-import { describe, stringify } from "./outcomes.js";
+import { describe } from "./outcomes.js";
 import { type JobOptions, type Payload, toJob } from "./puts.js";
 import { DeadLetter, kindOf } from "./verdicts.js";
 
@@ -12,15 +13,17 @@ export type Stored<T> = unknown extends T
   ? T
   : T extends { toJSON(): infer Json }
     ? Stored<Json>
-    : T extends bigint | symbol | ((...values: never[]) => unknown)
+    : T extends Unstorable
       ? never
-      : T extends ReadonlyMap<unknown, unknown> | ReadonlySet<unknown>
-        ? Record<string, never>
+      : T extends bigint
+        ? number | bigint
         : T extends readonly unknown[]
           ? { [Index in keyof T]: StoredItem<T[Index]> }
           : T extends string | number | boolean | null | undefined
             ? T
             : { [Key in keyof T]: Stored<T[Key]> };
+type Unstorable =
+  symbol | ((...values: never[]) => unknown) | ReadonlyMap<unknown, unknown> | ReadonlySet<unknown>;
 type StoredItem<T> = T extends void ? null : Stored<T>;
 
 /** A job that `Job.spawn` has put. */
@@ -28,7 +31,8 @@ export interface Child {
   readonly id: number;
   /**
    * Wait without a worker until all children have ended, and return the JSON result of this one,
-   * or undefined if it has none. Rejects with `ChildFailed` unless the child is done.
+   * or undefined if it has returned nothing. Rejects with `ChildFailed` unless the child is done,
+   * and with `ResultGone`, which buries the job even if it is caught, if the result is missing.
    */
   result<Result = unknown>(): Promise<Result>;
 }
@@ -118,7 +122,7 @@ export class Steps {
   #encode(value: unknown): Buffer {
     if (kindOf(value)) throw value;
     try {
-      return encode(value);
+      return encode(value, "result");
     } catch (error) {
       this.#reject(`the step has run, but its result cannot be stored: ${describe(error).message}`);
     }
@@ -145,13 +149,13 @@ export function allowLateAwait<T>(promise: Promise<unknown>): Promise<T> {
   return promise as Promise<T>;
 }
 
-export function encode(value: unknown): Buffer {
-  return value === undefined ? EMPTY : Buffer.from(stringify(value));
+export function encode(value: unknown, name = "value"): Buffer {
+  return value === undefined ? EMPTY : Buffer.from(stringify(value, name));
 }
 
 function decode(body: Buffer, problem = "the stored result of a step is not JSON"): unknown {
   try {
-    return body.length ? JSON.parse(body.toString()) : undefined;
+    return body.length ? parse(body.toString()) : undefined;
   } catch (cause) {
     throw new SyntaxError(problem, { cause });
   }

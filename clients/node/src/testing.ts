@@ -67,13 +67,14 @@ function makeJournal(
   const find = (name: string, toFailure: (error: string) => Error) => {
     const value = stored.get(name);
     if (isError(value)) throw toFailure(describe(value).message);
-    return encode(value);
+    return encode(value, `stored.${name}`);
   };
   return {
     step: async (name, run) =>
       stored.has(name) ? find(name, (error) => new StepFailed(name, error)) : run(),
     async wait(name, timeoutMs) {
-      if (stored.has(name) || timeoutMs !== Infinity) return encode(stored.get(name));
+      if (stored.has(name) || timeoutMs !== Infinity)
+        return encode(stored.get(name), `stored.${name}`);
       throw new Error(
         `the wait for "${name}" would never end; pass its value in the option stored`,
       );

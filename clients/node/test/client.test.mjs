@@ -74,7 +74,7 @@ test("wait ends with the job, its timeout, its signal or the client", async (t) 
   await Promise.all([assert.rejects(queue.wait(second), /closed/), queue.close()]);
 });
 
-test("reading a missing result or an empty body as JSON names the cause", async (t) => {
+test("reading an empty result or body as JSON names the cause", async (t) => {
   const queue = cluster.connect(t);
   const assertFails = (content, message) =>
     assert.throws(() => content.json, { name: "SyntaxError", message });
@@ -85,8 +85,6 @@ test("reading a missing result or an empty body as JSON names the cause", async 
 
   queue.work("empty", (job) => job.json);
   const run = async (json) => queue.wait(await queue.put("empty", { json }));
-  assertFails(await run({}), /has no retainMs/);
-  await queue.setPolicy("empty", { retainMs: 600_000 });
   assertFails(await run(null), /returned nothing/);
 });
 
@@ -118,7 +116,7 @@ test("invalid arguments are named", async (t) => {
   for (const [options, message] of [
     [{ json: 1, delay: 5 }, /unknown option delay/],
     [{}, /either json or body/],
-    [{ json: () => {} }, /json must be serializable/],
+    [{ json: () => {} }, /json is a function/],
     [{ body: 5 }, /body must be a string/],
     [{ json: 1, delayMs: Number.NaN }, /delayMs must be/],
     [{ json: 1, priority: 0.5 }, /priority must be/],

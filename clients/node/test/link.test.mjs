@@ -10,7 +10,7 @@ import { ClusterUrl } from "../dist/url.js";
 /** Let `node` accept the hello of a connection, and announce `hosts`. */
 function attach(link, connection, hosts, node = 1) {
   link.opened(connection, Buffer.alloc(0), false);
-  const fields = encode(["c", node, 99, 1, 1, 0, 0, 0, LEVEL]);
+  const fields = encode(["c", node, 99, 1, 1, 0, 0, 0, LEVEL, null, LEVEL]);
   const hello = Buffer.concat([Buffer.from("raftd-client\x01"), fields]);
   const nodes = new Map(Object.entries(hosts).map(([id, host]) => [Number(id), [host, 2, 1]]));
   const configuration = [Buffer.from("id"), [1], [], [], nodes];
@@ -136,3 +136,35 @@ for (const [hasWorkers, expected] of [
     assert.deepEqual(durations, expected);
   });
 }
+
+/** Run a new link whose nodes answer with these levels, or not at all. Return its refusals. */
+function greet(levels) {
+  const [clock, refusals] = [new Clock(0), []];
+  const addresses = Object.keys(levels).map((host) => ({ host, port: 1 }));
+  const link = new Link(addresses, clock, () => 0, { helloRefused: (e) => refusals.push(`${e}`) });
+  run({ clock, link }, 1500, (connection, host) => {
+    if (levels[host] === "slow") return;
+    if (levels[host] === "down") return link.close("refused", connection);
+    const [level, clusterLevel] = levels[host];
+    const fields = encode(["c", 1, 99, 1, 1, 0, 0, 0, level, null, clusterLevel]);
+    const hello = Buffer.concat([Buffer.from("raftd-client\x01"), fields]);
+    link.opened(connection, Buffer.alloc(0), false);
+    link.received(connection, Buffer.concat([headerFor(hello), hello]));
+  });
+  return { refusal: refusals[0], problem: link.problem };
+}
+
+test("a node that is too old is reported, unless another node may be usable", () => {
+  const expected =
+    /^Refused: a:1: the node is older than version 0.8.0: upgrade every .* versions`\)$/;
+  assert.match(greet({ a: [11, 0] }).refusal, expected);
+  assert.match(greet({ a: [11, 0], b: "down" }).refusal, expected);
+  assert.equal(greet({ a: [11, 0], b: "slow" }).refusal, undefined);
+  assert.equal(greet({ a: [11, 0], b: [12, 12] }).refusal, undefined);
+});
+
+test("a cluster below the minimum level is tried again", () => {
+  const { refusal, problem } = greet({ a: [12, 11] });
+  assert.equal(refusal, undefined);
+  assert.match(problem, /has not reached feature level 12 yet/);
+});

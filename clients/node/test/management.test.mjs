@@ -30,6 +30,9 @@ test("each field of a policy means the same as over HTTP, and is read back", asy
 
   await queue.setPolicy("all", { backoff: [0, 500], rate: undefined });
   assert.deepEqual(await queue.policy("all"), { backoff: [0, 500] });
+  await queue.setPolicy("all", { retainMs: 0 });
+  await cluster.setPolicy("same", { retain_s: 0 });
+  for (const tube of ["all", "same"]) assert.deepEqual(await queue.policy(tube), { retainMs: 0 });
   await queue.setPolicy("all", null);
   assert.equal(await queue.policy("all"), undefined);
 });
@@ -40,6 +43,25 @@ test("a rate is stored exactly", async (t) => {
     await queue.setPolicy("rate", { rate });
     assert.deepEqual(await queue.policy("rate"), { rate });
   }
+});
+
+test("omitted fields have the safe defaults, and the former ones can be named", async (t) => {
+  const queue = cluster.connect(t);
+  const read = async () => (await cluster.http("GET", "tubes/safe/policy")).policy;
+  await queue.setPolicy("safe", { rate: 50, ordered: true });
+  assert.deepEqual(await read(), { rate: 50, ordered: true, on_dead: "hold" });
+  const named = { rate: 50, burst: 1, ordered: true, onDead: "continue" };
+  await queue.setPolicy("safe", named);
+  assert.deepEqual(await read(), { rate: 50, burst: 1, ordered: true, on_dead: "continue" });
+  assert.deepEqual(await queue.policy("safe"), named);
+  for (const [when, catchUp] of [
+    [{ cron: "@yearly" }, "one"],
+    [{ at: new Date("2090-01-01T00:00:00Z") }, "none"],
+  ]) {
+    await queue.setSchedule("safe", { tube: "safe", json: 1, ...when });
+    assert.equal((await cluster.http("GET", "schedules/safe")).schedule.catch_up, catchUp);
+  }
+  await queue.removeSchedule("safe");
 });
 
 test("a schedule means the same as over HTTP, and is listed", async (t) => {

@@ -15,7 +15,7 @@ test("a parent runs after its children and their successors, and reads their res
     if (job.json === "first") job.addSuccessor("parts", { json: "second", parent: job.parent });
     return JSON.stringify(job.json);
   });
-  const worker = queue.work("whole", (job) => queue.childResults(job.id));
+  const worker = queue.work("whole", (job) => queue.childResults(job.id, { partial: true }));
   const parent = await queue.openParent("whole", { json: 1 });
   const children = await queue.putMany("parts", [{ json: "first" }, { json: "invalid" }], {
     parent,
@@ -65,4 +65,19 @@ test("an open parent can expire or be cancelled, and is then not found", async (
       (error) => error instanceof NotFound && /parent/.test(error.message),
     );
   }
+});
+
+test("a successor takes over the unique key of its job, but not that of another job", async (t) => {
+  const queue = cluster.connect(t);
+  const first = await queue.put("pages", { json: "own", unique: "own" });
+  const worker = queue.work("pages", (job) => {
+    job.addSuccessor("pages", { json: "next", unique: job.json, delayMs: 600_000 });
+  });
+  await queue.wait(first);
+  assert.equal(await queue.put("pages", { json: "again", unique: "own" }), first + 1);
+  const [[, error]] = await Promise.all([
+    once(worker, "failed"),
+    queue.put("pages", { json: "own", unique: "other" }),
+  ]);
+  assert.match(error.message, /another job holds the unique key/);
 });

@@ -21,7 +21,7 @@ function attach(level = protocol.LEVEL) {
   const connection = session.link.dial();
   const receive = (body) =>
     session.link.received(connection, Buffer.concat([headerFor(body), body]));
-  const hello = encode(["c", 1, 99, 1, 1, 0, 0, 0, level]);
+  const hello = encode(["c", 1, 99, 1, 1, 0, 0, 0, level, null, level]);
   receive(Buffer.concat([Buffer.from("raftd-client\x01"), hello]));
   receive(encode([-1, 1, members(1)]));
   const takeRequests = () => {
@@ -49,6 +49,27 @@ function attach(level = protocol.LEVEL) {
 }
 
 const put = (body) => protocol.put(toPut("tube", { body, unique: "not merged" }));
+
+test("a request that an older node would misread is refused", () => {
+  const { session, takeRequests } = attach(12);
+  const errors = [];
+  for (const isNew of [true, false]) {
+    const policy = protocol.setPolicy("tube", encodePolicy({ retainMs: isNew ? 0 : 1 }));
+    for (const request of [policy, protocol.childResults(1, 0, isNew)]) {
+      session.submit(request, (error) => errors.push(String(error)));
+    }
+  }
+  const [operation, read] = takeRequests();
+  const [[, policy]] = operation[4][1];
+  assert.deepEqual([policy.length, policy[13], read.at(-1)], [25, 1, false]);
+  const refusal = "Refused: not all nodes support this operation yet; upgrade all nodes";
+  assert.deepEqual(errors, [refusal, refusal]);
+});
+
+test("a job that has ended below level 13 without a stored result has a missing one", () => {
+  const end = protocol.wait(7, 0).parse([62, "done", "tube", 0, null, ""]);
+  assert.throws(() => end.text, /^ResultGone: job 7 is done, but no result was stored/);
+});
 
 test("after a block, only puts wait for the reply to a ping, and only once", () => {
   const { receive, block, submit, flush } = attach();
@@ -222,20 +243,4 @@ test("short jobs are prefetched, and are handed back when a job takes long", () 
   pass(300);
   assert.ok(node.released.length > 1);
   assert.equal(started + node.released.length, node.delivered);
-});
-
-test("a node at level 11 receives only the fields that it knows, or the call is rejected", () => {
-  const { session, takeRequests } = attach(11);
-  const errors = [];
-  const setPolicy = (policy) => protocol.setPolicy("a", encodePolicy(policy));
-  const find = (...newer) => protocol.find(["a", "", "", "", [], "", "", 0, "", ...newer], 0);
-  for (const request of [
-    ...[{ history: true }, { deadTtlMs: 1 }, { rate: 1 / 3600 }, { rate: 1 / 3 }].map(setPolicy),
-    ...[find("done", false), find("", true), find("", false), protocol.lookUp(7, true)],
-  ]) {
-    session.submit(request, (error) => errors.push(`${error}`));
-  }
-  const [[, , , , [, [[, policy]]]], [, , search], [, , ...lookup]] = takeRequests();
-  assert.deepEqual([policy.length, policy[10], search.length, lookup], [22, 333, 9, [7]]);
-  assert.equal(errors.filter((error) => /^Refused: .* requires raftd 0.8.0/.test(error)).length, 5);
 });

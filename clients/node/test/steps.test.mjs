@@ -611,7 +611,7 @@ const MISTAKES = {
     job.step("outer", (await job.spawn("a", "a", { json: 1 })).result),
   'step "outer": the value of 1,500,002 bytes is too large': inStep(() => "x".repeat(1.5e6)),
   'step "outer": the value of 9,000,002 bytes is too large': inStep(() => "x".repeat(9e6)),
-  'step "outer": the step has run, but its result cannot be stored': inStep(() => 1n),
+  'step "outer": the step has run, but its result cannot be stored': inStep(() => new Map()),
   "must be a string of 1 to 200 characters, not 5": (job) => job.sleep(5),
   "must be a string of 1 to 200 characters, not [Function": (job) => job.step(() => 1),
   "must be a number of milliseconds, 0 or greater, not '1h'": (job) => job.sleep("a", "1h"),
@@ -658,10 +658,9 @@ test("jobs whose steps exceed the memory limit are postponed, and then finish", 
 
 test("a job that must not begin its steps is postponed, with the reason", async () => {
   const [FAIL, RELEASE] = [8, 7];
-  for (const [fields, tag, reason] of [
-    [{}, FAIL, /need feature level 12; upgrade all nodes/],
-    [{ createdMs: 1 }, FAIL, /the memory is full/],
-    [{ createdMs: 1, isLastAttempt: true }, RELEASE, /the memory is full/],
+  for (const [fields, tag] of [
+    [{}, FAIL],
+    [{ isLastAttempt: true }, RELEASE],
   ]) {
     let [journal, warning] = [];
     await new Promise((halt) => {
@@ -670,7 +669,7 @@ test("a job that must not begin its steps is postponed, with the reason", async 
       journal = new AttemptJournal({ reservation, signal, halt, warn: (text) => (warning = text) });
       journal.step("a", assert.fail);
     });
-    assert.match(warning, reason);
+    assert.match(warning, /the memory is full/);
     assert.equal(journal.pause.change.fields()[0], tag);
   }
 });

@@ -21,7 +21,7 @@ test("a job for a unit test needs only a payload, and rejects what a real job re
   assert.deepEqual([job.text, job.attempt, job.signal.aborted], ["raw", 1, false]);
   assert.deepEqual([job.isLastAttempt, job.parent, job.children], [false, undefined, undefined]);
   assert.throws(() => job.reportProgress("50%"), /must be a number/);
-  assert.throws(() => job.addSuccessor("a", { json: 1, unique: "u" }), /unknown option unique/);
+  assert.throws(() => job.addSuccessor("a", { json: 1, copyTo: ["b"] }), /unknown option copyTo/);
 });
 
 test("a job for a unit test can be a parent", () => {

@@ -67,6 +67,7 @@ queue.work("mail", async (job) => {
   expectType<string | undefined>()(await job.step("note", () => receipt.note)) satisfies true;
   (await job.step("pair", () => [1, new Date()] as const)) satisfies readonly [1, string];
   (await job.step("any", () => JSON.parse("1"))).anything;
+  expectType<number | bigint>()(await job.step("id", () => 1n)) satisfies true;
   // @ts-expect-error: JSON has no Map
   (await job.step("map", () => new Map<string, number>())).get("a");
   // @ts-expect-error: a step needs a function

@@ -33,12 +33,15 @@ test("any returned value completes its job", async (t) => {
     [undefined, ""],
     [0, "0"],
     ["👍"[0], "\ufffd"],
-    ...[1n, Symbol(), "x".repeat(1.5e6), "x".repeat(1e7)].map((unstorable) => [unstorable, ""]),
+    ...[new Set(), Symbol(), "x".repeat(1.5e6), "x".repeat(1e7)].map((unstorable) => [
+      unstorable,
+      undefined,
+    ]),
   ];
   queue.work("returns", (job) => cases[job.json][0]);
   for (const [json, [, expected]] of cases.entries()) {
-    const { outcome, text } = await queue.wait(await queue.put("returns", { json }));
-    assert.deepEqual([outcome, text], ["done", expected]);
+    const end = await queue.wait(await queue.put("returns", { json }));
+    assert.deepEqual([end.outcome, end.resultGone ? undefined : end.text], ["done", expected]);
   }
   assert.equal(queue.logged.filter((line) => line.includes("was not stored")).length, 4);
 });
@@ -163,6 +166,48 @@ test("a time limit fails the attempt, and frees the slot of a handler that hangs
   assert.equal((await failed).reason, "timeLimit");
   assert.equal((await queue.wait(next)).outcome, "done");
   assert.match(queue.logged.join(), /ignores its signal/);
+});
+
+test("a retry starts only after the handler that has timed out has ended", async (t) => {
+  const queue = cluster.connect(t);
+  await queue.setPolicy("overlap", { maxAttempts: 2, backoff: [0] });
+  const id = await queue.put("overlap", { json: 1, timeLimitMs: 100 });
+  const events = [];
+  const handler = async () => {
+    events.push("begun");
+    await sleep(600);
+    events.push("ended");
+  };
+  queue.work("overlap", handler, { concurrency: 2 }).on("failed", () => {});
+  assert.equal((await queue.wait(id)).outcome, "dead");
+  assert.deepEqual(events, ["begun", "ended", "begun", "ended"]);
+  assert.equal((await queue.peek(id)).error, "the time limit of 0.1 s was exceeded");
+});
+
+test("a job is not cancelled while its handler can still succeed", async (t) => {
+  const queue = cluster.connect(t);
+  const [id, next] = await queue.putMany("deaf", [{ json: true }, { json: false }]);
+  let finish;
+  queue.work("deaf", (job) => job.json && new Promise((resolve) => (finish = resolve)));
+  await until(() => finish);
+  await queue.cancel(id);
+  assert.equal((await queue.wait(next)).outcome, "done");
+  finish();
+  assert.equal((await queue.wait(id)).outcome, "done");
+});
+
+test("a put that is pending when its handler returns must succeed", async (t) => {
+  const queue = cluster.connect(t);
+  await queue.setPolicy("floats", { maxAttempts: 1 });
+  await queue.setPolicy("floats.next", { maxJobs: 1 });
+  const ids = await queue.putMany("floats", [{ json: 1 }, { json: 2 }]);
+  const handler = () => void queue.put("floats.next", { json: 1 }).catch(() => {});
+  queue.work("floats", handler).on("failed", () => {});
+  const results = await Promise.all(ids.map((id) => queue.wait(id)));
+  assert.deepEqual(
+    results.map(({ outcome }) => outcome),
+    ["done", "dead"],
+  );
 });
 
 test("a time limit aborts the signal although the node is silent", async (t) => {

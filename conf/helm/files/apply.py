@@ -7,7 +7,7 @@ revision that finds later revisions there is a rollback, and undoes them.
 setup.py stores the history. Each node also runs this file when it starts, because a cluster that
 has lost all volumes has no users, and gives all rights to every certificate.
 
-The image can have another version than the chart, so this file uses only what 0.6.0 has.
+The image can have another version than the chart, so this file uses only what 0.8.0 has.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from typing import Any, Literal
 import yaml
 
 from raftd.cli.security.user_file import read_users
-from raftd.errors import RaftdError
+from raftd.client import RaftdError
 
 #: The values of items by names such as "user shop", "grant shop put mail" and "policy mail".
 Items = dict[str, Any]

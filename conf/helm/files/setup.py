@@ -36,8 +36,6 @@ TLS = Path("/tls")
 CREDENTIALS = "/run/secrets/raftd"
 CLIENT_PORT = 11301
 REVOKE = "raftd/revoke"
-#: The chart of 0.6.0 set this label, with which Argo CD prunes a Secret that it has not created.
-INSTANCE = "app.kubernetes.io/instance"
 #: Seconds to wait for a ready node. The Job then retries.
 START_TIMEOUT_S = 600
 
@@ -74,7 +72,7 @@ def request_secret(name: str, method: str, body: object = None, kind: str = "jso
         method=method,
     )
     context = ssl.create_default_context(cafile=ACCOUNT / "ca.crt")
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # older clusters lack key identifiers
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # some Kubernetes CAs lack key identifiers
     opener = build_opener(ProxyHandler({}), HTTPSHandler(context=context))
     try:
         with opener.open(request, timeout=30) as response:
@@ -116,8 +114,8 @@ class Secret:
         is_current = encoded.items() <= self._stored.get("data", {}).items()
         if self._stored:
             stored = self._stored["metadata"]
-            for part, obsolete in (("labels", INSTANCE), ("annotations", REVOKE)):
-                removed = dict.fromkeys([obsolete, *former.get(self.name, {}).get(part, ())])
+            for part, obsolete in (("labels", []), ("annotations", [REVOKE])):
+                removed = dict.fromkeys([*obsolete, *former.get(self.name, {}).get(part, ())])
                 metadata[part] = wanted = removed | metadata.get(part, {})
                 is_current &= wanted == {key: stored.get(part, {}).get(key) for key in wanted}
             metadata["resourceVersion"] = stored["resourceVersion"]

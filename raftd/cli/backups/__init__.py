@@ -1,1 +1,1 @@
-"""`raftd backup` and `raftd restore`. The implementation is in `raftd/backups/`."""
+"""`raftd backup` and `raftd restore`. The implementation is in `raftd/server/backups/`."""

@@ -9,13 +9,13 @@ import click
 
 from raftd.cli.backups.passphrase import passphrase_option, read_passphrase
 from raftd.cli.support.argument_types import is_specified
-from raftd.cli.support.cluster_options import ClusterClient, admin_options
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.output import progress_bar
 from raftd.common.diagnostics import warn
-from raftd.errors import CommandRefused
+from raftd.common.errors import CommandRefused
 
 if TYPE_CHECKING:
-    from raftd.backups.rotation import Backup
+    from raftd.server.backups.rotation import Backup
 
 #: The exit status after a backup of a running cluster that lacks jobs.
 _INCOMPLETE_STATUS = 3
@@ -29,7 +29,7 @@ _INCOMPLETE_STATUS = 3
     metavar="N",
     help="Number of backups to keep in the directory PATH.",
 )
-@admin_options(600.0)
+@cluster_options(600.0)
 @click.option(
     "--directory",
     "offline",
@@ -67,8 +67,8 @@ def backup(
     With --directory, back up a stopped node's data directory instead. Use this if the cluster has
     lost its majority.
     """
-    from raftd.backups import create
-    from raftd.backups.rotation import add_backup
+    from raftd.server.backups import create
+    from raftd.server.backups.rotation import add_backup
 
     if offline is not None and (is_specified("url") or is_specified("config")):
         raise click.UsageError("--directory cannot be combined with --url or --config")

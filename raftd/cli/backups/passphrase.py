@@ -22,7 +22,7 @@ def read_passphrase(path: str | None, backup: str | None = None) -> bytes | None
     Earlier versions used the raw bytes of the first line, including any byte-order mark. For
     existing backups, such passphrases remain valid. Binary files are also accepted.
     """
-    from raftd.backups.encryption import is_correct_passphrase
+    from raftd.server.backups.encryption import is_correct_passphrase
 
     if path is None:
         return None

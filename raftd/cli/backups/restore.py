@@ -41,8 +41,8 @@ def restore(
     that the clock is correct. Users are also restored, with all tokens that were valid at the time
     of the backup, even if they have been revoked since. The command lists these tokens.
     """
-    from raftd.backups.restore import restore as restore_backup
-    from raftd.config import choose_node, load
+    from raftd.server.backups.restore import restore as restore_backup
+    from raftd.server.config import choose_node, load
 
     loaded = load(config, data)
     id = choose_node(loaded, node)

@@ -10,9 +10,18 @@ from msgspec.structs import asdict
 
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.output import JsonFormat, json_rows, print_rows
+from raftd.client.calls.rights import ReadRights
 from raftd.common.diagnostics import handle_errors, print_error
+from raftd.common.errors import CommandRefused
 from raftd.common.reporting import printable
-from raftd.wire.client import AttentionFound, AttentionRequest, ConcernInfo
+from raftd.protocol.schema.users import Right
+from raftd.protocol.wire.client import (
+    AttentionFound,
+    AttentionRequest,
+    ConcernInfo,
+    UsersFound,
+    WhoAmIRequest,
+)
 
 #: The exit statuses of monitoring plugins.
 _STATUSES = {"warning": 1, "critical": 2}
@@ -32,6 +41,8 @@ def attention(form: JsonFormat | None, cluster: ClusterClient) -> None:
         found = cluster.request(AttentionRequest(1), AttentionFound)
         while not found.has_leader and cluster.use_next_node():
             found = cluster.request(AttentionRequest(1), AttentionFound)
+        if found.has_leader and not found.concerns:
+            _check_can_see_concerns(cluster)
     if form is not None:
         print_rows(map(_to_fields, found.concerns), form)
     else:
@@ -46,6 +57,13 @@ def attention(form: JsonFormat | None, cluster: ClusterClient) -> None:
         raise SystemExit(_STATUSES["critical"])
     levels = (concern.symptoms[0].level for concern in found.concerns)
     raise SystemExit(max((_STATUSES.get(level, 0) for level in levels), default=0))
+
+
+def _check_can_see_concerns(cluster: ClusterClient) -> None:
+    """Raise CommandRefused if an empty list means nothing, because the user can read no tube."""
+    for user in cluster.request(WhoAmIRequest(1), UsersFound).users:
+        if not any(grant.right in (Right.READ, Right.OPERATE) for grant in user.grants):
+            raise CommandRefused(ReadRights(user.name, granted=()).find_gap())
 
 
 def describe_concerns(concerns: Iterable[ConcernInfo], is_brief: bool = False) -> Iterator[str]:

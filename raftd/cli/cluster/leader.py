@@ -5,8 +5,8 @@ from __future__ import annotations
 import click
 
 from raftd.cli.support.argument_types import ID
-from raftd.cli.support.cluster_options import ClusterClient, admin_options
-from raftd.wire.client import Done, TransferRequest
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options
+from raftd.protocol.wire.client import Done, TransferRequest
 
 
 @click.group(short_help="Change the leader.")
@@ -16,7 +16,7 @@ def leader() -> None:
 
 @leader.command("transfer", short_help="Transfer leadership to another node.")
 @click.argument("node", type=ID)
-@admin_options()
+@cluster_options()
 def leader_transfer(node: int, cluster: ClusterClient) -> None:
     """Transfer leadership to NODE. Requests are delayed by a few milliseconds.
 

@@ -11,18 +11,18 @@ import click
 
 from raftd.cli.cluster.safe_stop import find_own_node, wait_until_safe
 from raftd.cli.support.argument_types import ID, Decorator, combine_options, parse_endpoint
-from raftd.cli.support.cluster_options import ClusterClient, admin_options, check_reply
+from raftd.cli.support.cluster_options import ClusterClient, check_reply, cluster_options
 from raftd.cli.support.output import build_table, create_console, json_object, print_json
-from raftd.client.admin_connection import NoReply
-from raftd.client.url import DEFAULT_PORT
 from raftd.common.addresses import SLOTS, format_address
+from raftd.common.errors import CommandRefused, RaftdError
 from raftd.common.number_options import Number
-from raftd.common.peer_port import check_node_is_stopped
 from raftd.common.reporting import format_command
-from raftd.errors import CommandRefused, RaftdError
+from raftd.protocol.connection.admin import NoReply
+from raftd.protocol.connection.url import DEFAULT_PORT
+from raftd.protocol.wire import client as w
 from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.messages import Configuration
-from raftd.wire import client as w
+from raftd.server.backups.peer_port import check_node_is_stopped
 
 _POLL_INTERVAL_S = 0.2
 #: Seconds to wait for another node to confirm a removal. This allows for an election.
@@ -35,7 +35,7 @@ def member() -> None:
 
 
 @member.command("list", short_help="List the members.")
-@admin_options()
+@cluster_options()
 @json_object
 def member_list(cluster: ClusterClient, as_json: bool) -> None:
     """List the cluster members, as reported by the first reachable node."""
@@ -49,7 +49,12 @@ def member_list(cluster: ClusterClient, as_json: bool) -> None:
 def show(members: w.Members) -> None:
     """Print a table of the members, followed by warnings."""
     rows = (
-        (row["node"], row["as"], row["peer"], "leader" if row["node"] == members.leader else "")
+        (
+            row["node"],
+            _describe_role(members.configuration, row["node"]),
+            row["peer"],
+            "leader" if row["node"] == members.leader else "",
+        )
         for row in as_fields(members)["members"]
     )
     console = create_console()
@@ -68,11 +73,15 @@ def show(members: w.Members) -> None:
         )
 
 
-def as_fields(members: w.Members) -> dict[str, Any]:
-    """Return the members as JSON fields.
+def _describe_role(configuration: Configuration, node: int) -> str:
+    state = configuration.states[node]
+    if state == "voter" and configuration.outgoing and node not in configuration.outgoing:
+        return "voter, joining"
+    return "voter, leaving" if state == "leaving" else state
 
-    `as` is kept for compatibility. Unlike `state`, it also shows whether a voter is joining.
-    """
+
+def as_fields(members: w.Members) -> dict[str, Any]:
+    """Return the members as JSON fields."""
     configuration = members.configuration
     return {
         "cluster": members.cluster,
@@ -80,20 +89,14 @@ def as_fields(members: w.Members) -> dict[str, Any]:
         "is_settled": members.is_settled,
         "members": [_member_fields(configuration, node) for node in configuration.states],
         "removed": configuration.removed,
-        "settled": members.is_settled,
     }
 
 
 def _member_fields(configuration: Configuration, node: int) -> dict[str, object]:
-    state = configuration.states[node]
-    role = "voter, leaving" if state == "leaving" else state
-    if state == "voter" and configuration.outgoing and node not in configuration.outgoing:
-        role = "voter, joining"
     address = configuration.addresses.get(node)
     return {
         "node": node,
-        "state": state,
-        "as": role,
+        "state": configuration.states[node],
         "peer": format_address(address.host, address.peer) if address else "–",
         "host": address.host if address else None,
         "client": address.client if address and address.client else None,
@@ -130,7 +133,7 @@ def _address_options(is_required: bool) -> Decorator:
 @member.command("add", short_help="Add a node.")
 @click.argument("node", type=ID)
 @_address_options(is_required=True)
-@admin_options()
+@cluster_options()
 def member_add(node: int, host: str, peer: int, client: int, cluster: ClusterClient) -> None:
     """Add NODE as a learner. It becomes a voter automatically when it has caught up.
 
@@ -144,7 +147,7 @@ def member_add(node: int, host: str, peer: int, client: int, cluster: ClusterCli
 
 @member.command("promote", short_help="Make a learner a voter.")
 @click.argument("node", type=ID)
-@admin_options()
+@cluster_options()
 def member_promote(node: int, cluster: ClusterClient) -> None:
     """Make the learner NODE a voter now, instead of waiting for its automatic promotion.
 
@@ -156,7 +159,7 @@ def member_promote(node: int, cluster: ClusterClient) -> None:
 
 @member.command("remove", short_help="Remove a node permanently.")
 @click.argument("node", type=ID)
-@admin_options()
+@cluster_options()
 def member_remove(node: int, cluster: ClusterClient) -> None:
     """Remove NODE permanently. If it is running, it exits. Its id cannot be reused."""
     _remove_member(node, cluster)
@@ -183,7 +186,7 @@ def _remove_member(node: int, cluster: ClusterClient) -> None:
 
 def _suggest_revocation(node: int, cluster: ClusterClient) -> None:
     """Print the command that revokes a removed node's certificate, if the cluster uses TLS."""
-    from raftd.config import load
+    from raftd.server.config import load
 
     path = cluster.config
     config = None if path is None else load(path)
@@ -230,7 +233,7 @@ def _is_removed(node: int, cluster: ClusterClient) -> bool:
 @click.option(
     "--wait", type=Number(1), default=600.0, help="Maximum time in seconds for NEW to catch up."
 )
-@admin_options()
+@cluster_options()
 def member_replace(
     old: int,
     new: int,
@@ -310,7 +313,7 @@ def member_replace(
     help="Also return if all running voters are waiting to stop, or if the node's revocation list "
     "is outdated.",
 )
-@admin_options()
+@cluster_options()
 def member_wait_safe(
     address: str | None, wait: float, allow_shutdown: bool, cluster: ClusterClient
 ) -> None:

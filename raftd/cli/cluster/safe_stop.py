@@ -16,17 +16,22 @@ from typing import NamedTuple
 
 import click
 
-from raftd.cli.cluster.status import DetailedStatus, request_statuses
+from raftd.cli.cluster.status import DetailedStatus, UnsupportedVersion, request_statuses
 from raftd.cli.support.cluster_options import ClusterClient, check_reply
-from raftd.client.admin_connection import connect_to_any
 from raftd.client.core.node_choice import find_client_addresses
-from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
-from raftd.errors import CommandRefused, NodeNotListening, NodeNotResponding
-from raftd.raft.admin_results import AdminOutcome
+from raftd.common.errors import CommandRefused, NodeNotListening, NodeNotResponding
+from raftd.protocol.connection.admin import connect_to_any
+from raftd.protocol.connection.url import HostPort
+from raftd.protocol.wire.client import (
+    Done,
+    Members,
+    MembersRequest,
+    StopIntent,
+    StopIntentRequest,
+)
 from raftd.raft.membership import format_nodes
 from raftd.raft.quorum import has_majority
-from raftd.wire.client import Done, Failed, Members, MembersRequest, StopIntent, StopIntentRequest
 
 #: The range of the delay between two checks, in seconds.
 _DELAY_S = (0.2, 0.8)
@@ -100,7 +105,7 @@ class SafeStop:
 
 def find_own_node(cluster: ClusterClient) -> HostPort:
     """Return the client listener of the node that the options select. Raises UsageError."""
-    from raftd.config import is_this_machine
+    from raftd.server.config import is_this_machine
 
     addresses = cluster.addresses
     if cluster.config is not None:
@@ -157,17 +162,14 @@ def _announce(cluster: ClusterClient, address: HostPort, intent: StopIntent) -> 
     """Announce the intent at a node. Return its id and its view of the members."""
     credentials = cluster.find_credentials()
     with connect_to_any([address], cluster.timeout_s, cluster.tls, credentials) as connection:
-        reply = connection.send_request(StopIntentRequest(1, intent)).reply
-        # A node before version 0.6 does not know the request, so commands cannot take turns.
-        if not (isinstance(reply, Failed) and reply.outcome is AdminOutcome.INVALID):
-            check_reply(reply, Done)
+        check_reply(connection.send_request(StopIntentRequest(1, intent)).reply, Done)
         members = check_reply(connection.send_request(MembersRequest(2)).reply, Members)
         return connection.node, members
 
 
 def _will_grow(cluster: ClusterClient) -> bool:
     """Return whether the configuration file expects enough nodes, as during a replacement."""
-    from raftd.config import load
+    from raftd.server.config import load
 
     return cluster.config is not None and len(load(cluster.config).initial_voters) >= _MIN_NODES
 
@@ -176,6 +178,9 @@ def _request_voters(cluster: ClusterClient, members: Members) -> dict[int, Detai
     addresses = find_client_addresses(members, cluster.addresses[0][0])
     with ClusterClient(cluster.url, timeout_s=_STATUS_TIMEOUT_S) as impatient:
         results = request_statuses(impatient, addresses).values()
+    for result in results:
+        if isinstance(result, UnsupportedVersion):
+            raise result
     return {
         status.node: status
         for status in results

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 import click
 import msgspec
 
-from raftd.cli.support.cluster_options import ClusterClient, admin_options, check_reply
+from raftd.cli.cluster.status import request_status
+from raftd.cli.support.cluster_options import ClusterClient, check_reply, cluster_options
 from raftd.cli.support.output import (
     JsonFormat,
     format_size,
@@ -19,16 +20,15 @@ from raftd.cli.support.output import (
     print_table,
     progress_bar,
 )
-from raftd.client.admin_connection import AdminConnection
 from raftd.client.core.node_choice import find_client_addresses
-from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
 from raftd.common.diagnostics import print_error
+from raftd.common.errors import CommandRefused, RaftdError
 from raftd.common.reporting import Progress, describe_jobs
-from raftd.errors import CommandRefused, RaftdError
-from raftd.raft.admin_results import AdminOutcome
-from raftd.wire import client as w
-from raftd.wire.client.status import Agreement
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.connection.url import HostPort
+from raftd.protocol.wire import client as w
+from raftd.protocol.wire.client.status import Agreement
 
 _POLL_INTERVAL_S = 0.1
 _HEADINGS = (
@@ -89,13 +89,11 @@ class _Member:
     def _request_status(self, should_start: bool) -> w.ScrubStatus:
         assert self.connection is not None
         reply = self.connection.send_request(w.ScrubRequest(2, should_start)).reply
-        if isinstance(reply, w.Failed) and reply.outcome is AdminOutcome.INVALID:
-            raise CommandRefused("its version of raftd cannot scrub; upgrade it")
         return check_reply(reply, w.ScrubStatus)
 
 
 @click.command(short_help="Check and repair the files and states of all nodes.")
-@admin_options(60.0)
+@cluster_options(60.0)
 @json_rows("array")
 def scrub(cluster: ClusterClient, form: JsonFormat | None) -> None:
     """Make all members read and repair their log, snapshots, vote file and body files now.
@@ -136,9 +134,7 @@ def _connect(cluster: ClusterClient) -> list[_Member]:
     def identify(address: HostPort) -> tuple[AdminConnection, w.Status] | RaftdError:
         try:
             connection = cluster.enter_context(cluster.connect_to(address))
-            return connection, check_reply(
-                connection.send_request(w.StatusRequest(1)).reply, w.Status
-            )
+            return connection, request_status(connection)
         except RaftdError as error:
             return error
 

@@ -7,7 +7,7 @@ import signal
 
 import click
 
-from raftd.daemon.options import DESCRIPTION, OPTIONS
+from raftd.server.daemon.options import DESCRIPTION, OPTIONS
 
 
 @click.command(
@@ -29,7 +29,7 @@ def serve(**arguments: object) -> None:
     # receives SIGTERM while it starts would keep running.
     if os.getpid() == 1:
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
-    from raftd.tap import Options, run
+    from raftd.server.tap import Options, run
 
     options = Options()
     options.update({name.replace("_", "-"): value for name, value in arguments.items()})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -20,18 +21,17 @@ from raftd.cli.support.output import (
     format_size,
     json_rows,
     print_rows,
-    with_aliases,
 )
-from raftd.client.admin_connection import AdminConnection, ClientRefused, NoReply
 from raftd.client.core.node_choice import find_client_addresses
-from raftd.client.url import DEFAULT_PORT, HostPort
 from raftd.common.addresses import format_address
+from raftd.common.errors import CommandRefused, LoginFailed, RaftdError
+from raftd.common.limits import MAX_CLOCK_SKEW_MS, MAX_UNAPPLIED_ENTRIES
 from raftd.common.reporting import printable
-from raftd.errors import CommandRefused, LoginFailed, RaftdError
-from raftd.limits import MAX_CLOCK_SKEW_MS, MAX_UNAPPLIED_ENTRIES
+from raftd.protocol.connection.admin import AdminConnection, ClientRefused
+from raftd.protocol.connection.url import DEFAULT_PORT, HostPort
+from raftd.protocol.schema.levels import TOO_OLD
+from raftd.protocol.wire import client as w
 from raftd.raft.membership import format_nodes
-from raftd.schema.levels import MEMORY_LIMIT_LEVEL
-from raftd.wire import client as w
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -60,16 +60,19 @@ _MAX_CONCERNS = 3
 #: Names of the items in `jobs`, and in each row of `gateways`.
 _JOB_STATES = ("ready", "reserved", "delayed", "buried")
 _GATEWAY = ("node", "incarnation", "is_open", "clients")
+#: The release that has `MIN_LEVEL`. A status has only the level of the cluster, which can be lower.
+_MIN_VERSION = (0, 8)
 
-#: Feature level at which nodes close the connection when they receive an unknown request.
-_STRICT_LEVEL = 1
+
+class UnsupportedVersion(CommandRefused):
+    """A node has a version of raftd that is too old for this command."""
 
 
 class DetailedStatus(w.Status, frozen=True, array_like=True, tag=40):
-    """A status with more details. The snapshot and memory fields are None for older nodes."""
+    """A status with the details of `SnapshotFailures`."""
 
-    snapshot_failures: int | None = None
-    snapshot_failing_s: float | None = None
+    snapshot_failures: int = 0
+    snapshot_failing_s: float = 0.0
     peer_problems: dict[int, str] = msgspec.field(default_factory=dict)
     memory_bytes: int | None = None
     max_memory_bytes: int | None = None
@@ -109,12 +112,12 @@ def status(
 ) -> None:
     """Show the role, log, disk space, memory, clients and jobs of each node.
 
-    HOST:PORT is the client listener of a node. By default, show the nodes in --url. With --config,
-    show all nodes in the file and all other members of their cluster.
+    HOST:PORT is the client listener of a node. By default, and with --config, show the nodes in
+    --url or in the file, and all other members of their cluster.
 
     The table is followed by the first lines of `raftd attention`.
 
-    Exit with status 0 if all nodes reply.
+    Exit with status 0 if all of these nodes reply.
     """
     if watch and form is not None:
         raise click.UsageError("--watch and --json cannot be combined")
@@ -152,28 +155,29 @@ def _watch(cluster: ClusterClient, addresses: list[HostPort]) -> NoReturn:
 
 
 def _collect(cluster: ClusterClient, addresses: list[HostPort]) -> Results:
-    """Return the results for `addresses`, or by default for the nodes in the URL.
+    """Return the results for `addresses`, or by default for the URL's nodes and all other members.
 
-    With --config, add the configured nodes and all other members. A configured node is omitted if
+    With --config, always add the configured nodes and the members. A configured node is omitted if
     it does not reply and is no longer a member.
     """
-    if cluster.config is None:
-        return request_statuses(cluster, addresses or cluster.addresses)
+    if addresses and cluster.config is None:
+        return request_statuses(cluster, addresses)
     results = request_statuses(cluster, addresses + cluster.addresses)
-    reachable = list(_replies(results))
-    if members := _find_members(cluster, reachable):
-        for address in results.keys() - {*addresses, *reachable, *members}:
+    replies = _replies(results)
+    members = _find_members(cluster, list(replies))
+    if members and cluster.config is not None:
+        for address in results.keys() - {*addresses, *replies, *members.values()}:
             del results[address]
-    return results | request_statuses(
-        cluster, [address for address in members if address not in results]
-    )
+    shown = {status.node for status in replies.values()}  # the URL can have another name for a node
+    others = [each for node, each in members.items() if node not in shown and each not in results]
+    return results | request_statuses(cluster, others)
 
 
 def _request_concerns(cluster: ClusterClient, results: Results) -> list[str]:
     """Return the first lines of `raftd attention`, preferably from the leader."""
     replies = _replies(results)
     address = max(replies, key=lambda each: replies[each].role == "leader", default=None)
-    if address is None or replies[address].feature_level < w.AttentionRequest.since:
+    if address is None:
         return []
     try:
         with cluster.connect_to(address) as connection:
@@ -192,13 +196,16 @@ def _replies(results: Results) -> dict[HostPort, DetailedStatus]:
     }
 
 
-def _find_members(cluster: ClusterClient, addresses: list[HostPort]) -> list[HostPort]:
-    """Return the client listeners of all members, according to the first node to reply."""
+def _find_members(cluster: ClusterClient, addresses: list[HostPort]) -> dict[int, HostPort]:
+    """Return the client listeners of the members by id, according to the first node to reply."""
     for address in addresses:
         with suppress(RaftdError), cluster.connect_to(address) as connection:
             reply = check_reply(connection.send_request(w.MembersRequest(1)).reply, w.Members)
-            return find_client_addresses(reply, address[0])
-    return []
+            usable = find_client_addresses(reply, address[0])
+            members = sorted(reply.configuration.addresses.items())
+            listeners = {node: (member.host, member.client) for node, member in members}
+            return {node: each for node, each in listeners.items() if each in usable}
+    return {}
 
 
 def request_statuses(cluster: ClusterClient, addresses: list[HostPort]) -> Results:
@@ -208,8 +215,9 @@ def request_statuses(cluster: ClusterClient, addresses: list[HostPort]) -> Resul
     def request(address: HostPort) -> DetailedStatus | RaftdError:
         try:
             with cluster.connect_to(address) as connection:
-                reply = check_reply(connection.send_request(w.StatusRequest(1)).reply, w.Status)
-                return _with_failures(reply, _request_failures(connection, reply.feature_level))
+                status = request_status(connection)
+                reply = connection.send_request(w.SnapshotsRequest(2)).reply
+                return _with_failures(status, check_reply(reply, w.SnapshotFailures))
         except RaftdError as error:
             return error
 
@@ -217,24 +225,18 @@ def request_statuses(cluster: ClusterClient, addresses: list[HostPort]) -> Resul
         return dict(zip(addresses, threads.map(request, addresses), strict=True))
 
 
-def _request_failures(connection: AdminConnection, level: int) -> object:
-    if level == _STRICT_LEVEL:
-        return None
-    try:
-        return connection.send_request(w.SnapshotsRequest(2)).reply
-    except NoReply:
-        if level:
-            raise
-        return None  # an old node that does not know its cluster's feature level
+def request_status(connection: AdminConnection) -> w.Status:
+    """Return the status of a node. Raises RaftdError, such as UnsupportedVersion."""
+    status = check_reply(connection.send_request(w.StatusRequest(1)).reply, w.Status)
+    if tuple(map(int, re.findall("[0-9]+", status.version))) < _MIN_VERSION:
+        raise UnsupportedVersion(f"node {status.node} {TOO_OLD}")
+    return status
 
 
-def _with_failures(status: w.Status, failures: object) -> DetailedStatus:
-    fields = msgspec.structs.asdict(status)
-    if not isinstance(failures, w.SnapshotFailures):
-        return DetailedStatus(**fields)
+def _with_failures(status: w.Status, failures: w.SnapshotFailures) -> DetailedStatus:
     details = msgspec.structs.asdict(failures)
     return DetailedStatus(
-        **fields,
+        **msgspec.structs.asdict(status),
         **{name: details[name] for name in DetailedStatus.__struct_fields__ if name in details},
         snapshot_failures=failures.count,
         snapshot_failing_s=failures.failing_ms / 1_000,
@@ -288,7 +290,9 @@ def render(results: Results, width: int, concerns: Iterable[str] = ()) -> Render
     leader = max(leaders, key=lambda status: status.term, default=None)
     rows, warnings = [], []
     for address, result in results.items():
-        if isinstance(result, RaftdError):
+        if isinstance(result, UnsupportedVersion):
+            warnings.append(str(result))
+        elif isinstance(result, RaftdError):
             is_refusal = isinstance(result, CommandRefused | LoginFailed | ClientRefused)
             problem = "has refused the request" if is_refusal else "is not responding"
             warnings.append(f"{format_address(*address)} {problem}: {result}")
@@ -320,10 +324,9 @@ def render(results: Results, width: int, concerns: Iterable[str] = ()) -> Render
             "Free up or add space, or lower min_free_disk_bytes"
         )
     elif any(status.space_is_scarce for status in replies):
-        is_upgraded = all(status.feature_level >= MEMORY_LIMIT_LEVEL for status in replies)
         warnings.append(
-            "new jobs are rejected: too few nodes have free disk space"
-            f"{'' if is_upgraded else ' or memory'}. Delete jobs or free up space"
+            "new jobs are rejected: too few nodes have free disk space. Delete jobs or free up "
+            "space"
         )
     if low := next((status for status in replies if status.is_memory_low), None):
         cause = "a node has reached its memory limit"
@@ -430,9 +433,10 @@ def as_fields(results: Results) -> Iterator[dict[str, object]]:
 
 
 def _fields(status: DetailedStatus) -> dict[str, object]:
-    """Return the status as JSON fields, adding aliases and keyed forms of positional arrays."""
-    return {
-        **with_aliases(msgspec.structs.asdict(status), {"space_is_scarce": "room_is_scarce"}),
+    """Return the status as JSON fields, with names for the items of positional arrays."""
+    fields = msgspec.structs.asdict(status)
+    del fields["jobs"], fields["gateways"]
+    return fields | {
         "cluster_id": status.cluster_id.hex(),
         "job_counts": dict(
             zip(_JOB_STATES, status.jobs, strict=False), blocked=status.blocked_jobs

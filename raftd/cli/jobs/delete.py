@@ -18,7 +18,7 @@ from raftd.cli.support.job_options import new_job_options
 @click.option(
     "--result",
     default="",
-    help="Result to store, if the tube retains finished jobs. Requires --token.",
+    help="Result to store. Requires --token.",
 )
 @click.option(
     "--put",

@@ -17,8 +17,8 @@ from raftd.cli.support.output import (
     print_table,
     printable_text,
 )
+from raftd.common.errors import CommandRefused
 from raftd.common.reporting import printable
-from raftd.errors import CommandRefused
 
 if TYPE_CHECKING:
     from raftd.client import ErrorStats

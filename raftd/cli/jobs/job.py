@@ -23,10 +23,10 @@ from raftd.cli.support.job_output import (
     job_fields,
 )
 from raftd.cli.support.output import JsonFormat, json_rows, print_table, progress_bar, stream_rows
+from raftd.common.errors import CommandRefused, ConfigError, RaftdError, describe_linux_requirement
+from raftd.common.limits import MAX_REPLAY_JOBS
 from raftd.common.reporting import format_command
-from raftd.errors import CommandRefused, ConfigError, RaftdError, describe_linux_requirement
-from raftd.limits import MAX_REPLAY_JOBS
-from raftd.schema.search import SearchOutcome, SearchState
+from raftd.protocol.schema.search import SearchOutcome, SearchState
 
 if TYPE_CHECKING:
     from raftd.client import Client, JobInfo
@@ -90,9 +90,9 @@ def _read_report(
 ) -> JobReport:
     if sys.platform == "win32":
         raise CommandRefused(describe_linux_requirement("reading a node's log"))
-    from raftd.cli.offline.job_history import history
+    from raftd.cli.offline.job_events import read_report
 
-    return history(open_file_system(), find_directory(config, node, data), id)
+    return read_report(open_file_system(), find_directory(config, node, data), id)
 
 
 @click.command(short_help="Find jobs, and replay, cancel or delete them.")
@@ -239,7 +239,7 @@ def _explain_no_match(client: Client, tube: str, state: SearchState | None, outc
         if (current := client.policy(tube)) is not None and current.policy.history:
             hint = "; `--state dead` lists the dead jobs that can still be replayed"
             return f"no finished jobs match{hint if outcome in ('dead', 'any') else ''}"
-        command = format_command("tube", "set", tube, "--update", "history=true", "retain_s=86400")
+        command = format_command("tube", "set", tube, "history=true", "retain_s=86400")
         return f"no jobs match: tube {tube!r} keeps no history; to start one, run `{command}`"
     # The dead letter tube can be hidden.
     if state in ("dead", "failed") and (

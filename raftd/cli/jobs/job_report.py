@@ -15,8 +15,8 @@ from raftd.cli.support.output import JsonFormat, print_rows, print_table, printa
 from raftd.cli.support.times import format_log_time
 from raftd.client.errors import NotFound, Refused, TimedOut
 from raftd.common.reporting import printable
-from raftd.wire.client import CheckpointsFound, History, HistoryRequest
-from raftd.wire.timeline import TimelineRow, build_timeline, to_timeline_request
+from raftd.protocol.wire.client import CheckpointsFound, JobEvents, JobEventsRequest
+from raftd.protocol.wire.timeline import TimelineRow, build_timeline, to_timeline_request
 
 if TYPE_CHECKING:
     from raftd.client import JobInfo
@@ -33,7 +33,7 @@ _EVENT_TEXTS = {
 }
 
 
-class HistoryEvent(NamedTuple):
+class ReportedEvent(NamedTuple):
     """A job event in log entry `entry`. `time` is log time in UTC."""
 
     entry: int
@@ -42,13 +42,13 @@ class HistoryEvent(NamedTuple):
 
 
 class JobReport(NamedTuple):
-    """The state and history of a job. `coverage` describes the range of available events.
+    """The state and the events of a job. `coverage` describes the range of available events.
 
     `job` is None if the job has ended without a record, or if the report comes from a log.
     `ending` describes the outcome of a job that has ended recently.
     """
 
-    events: list[HistoryEvent]
+    events: list[ReportedEvent]
     coverage: str
     traceback: str = ""
     job: JobInfo | None = None
@@ -62,20 +62,20 @@ def fetch_report(cluster: ClusterClient, id: int) -> JobReport:
     if job is not None and job.state == "finished":
         ending = f"job {id} {OUTCOME_TEXTS[job.outcome]}"
     elif job is None:
-        with suppress(Refused, TimedOut):  # the outcome is unknown, or the cluster is too old
+        with suppress(Refused, TimedOut):  # the outcome is unknown
             ending = f"job {id} {OUTCOME_TEXTS[cluster.client.wait(id, 0).outcome]}"
-    history = cluster.request(HistoryRequest(1, id), History)
-    if job is None and not ending and not history.events:
+    found = cluster.request(JobEventsRequest(1, id), JobEvents)
+    if job is None and not ending and not found.events:
         raise NotFound(f"job {id} does not exist, and has no recent events")
     events = [
-        HistoryEvent(
+        ReportedEvent(
             event.entry,
             format_log_time(event.time_ms),
             f"{_EVENT_TEXTS.get(event.what, event.what)}, in {event.tube!r}",
         )
-        for event in history.events
+        for event in found.events
     ]
-    is_complete = bool(events) and history.events[0].what == "put"
+    is_complete = bool(events) and found.events[0].what == "put"
     coverage = "" if is_complete else "earlier events are no longer in the node's memory"
     if job is None:
         return JobReport(events, coverage, ending=ending)

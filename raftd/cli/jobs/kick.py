@@ -9,8 +9,8 @@ import click
 from raftd.cli.support.argument_types import ID
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.output import progress_bar
+from raftd.common.errors import CommandRefused
 from raftd.common.reporting import format_command
-from raftd.errors import CommandRefused
 
 #: Jobs per kick request. Nodes allow up to 4,096.
 _JOBS_PER_KICK = 1_000

@@ -70,15 +70,20 @@ def close_parent(id: int, cluster: ClusterClient) -> None:
 
 @parent.command("results", short_help="Print the results of a parent's children.")
 @click.argument("id", type=ID)
+@click.option(
+    "--partial",
+    is_flag=True,
+    help="Omit children that have ended without success, or whose results are missing.",
+)
 @json_rows("lines")
 @cluster_options()
-def print_results(id: int, form: JsonFormat | None, cluster: ClusterClient) -> None:
-    """Print the retained results of the children of job ID, in the order of their ids.
+def print_results(id: int, partial: bool, form: JsonFormat | None, cluster: ClusterClient) -> None:
+    """Print the results of the children of job ID, in the order of their ids.
 
     Each result ends with a line break. Use --json for results that contain several lines or binary
-    data. Only tubes with `retain_s` in their policy retain results.
+    data. Fail if a child has ended without success, or if its result is missing.
     """
-    results = cluster.client.child_results(id)
+    results = cluster.client.child_results(id, partial=partial)
     if form is not None:
         stream_rows((to_json_fields(asdict(result)) for result in results), form)
         return

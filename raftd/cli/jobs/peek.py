@@ -9,7 +9,7 @@ from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_output import job_fields, print_attributes, print_body
 from raftd.cli.support.output import json_object, print_json
 from raftd.client.errors import NotFound
-from raftd.errors import CommandRefused
+from raftd.common.errors import CommandRefused
 
 
 @click.command(short_help="Show a job.")

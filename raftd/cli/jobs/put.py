@@ -18,10 +18,10 @@ from raftd.cli.support.output import progress_bar
 from raftd.cli.support.times import parse_time
 from raftd.client.errors import OutcomeUnknown, TooLarge
 from raftd.common.diagnostics import warn
+from raftd.common.errors import CommandRefused, RaftdError
+from raftd.common.limits import MAX_PUT_BYTES
 from raftd.common.number_options import SECONDS, Number
 from raftd.common.textfile import find_encoding_problem, read_raw_lines
-from raftd.errors import CommandRefused, RaftdError
-from raftd.limits import MAX_PUT_BYTES
 
 if TYPE_CHECKING:
     from raftd.client.blocking import Client

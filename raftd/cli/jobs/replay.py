@@ -7,7 +7,7 @@ import click
 from raftd.cli.support.argument_types import ID
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.client.errors import NotFound
-from raftd.errors import CommandRefused
+from raftd.common.errors import CommandRefused
 
 
 @click.command(short_help="Retry a dead or buried job.")

@@ -11,9 +11,9 @@ from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_output import format_children, format_headers, print_body, to_json_fields
 from raftd.cli.support.output import json_object, print_json
 from raftd.common.diagnostics import print_error
+from raftd.common.errors import CommandRefused
 from raftd.common.number_options import SECONDS
 from raftd.common.reporting import printable
-from raftd.errors import CommandRefused
 
 _FIELDS = ("id", "token", "tube", "priority", "ttr", "time_limit", "attempts", "headers", "body")
 _WORKFLOW_FIELDS = ("group", "parent", "children")

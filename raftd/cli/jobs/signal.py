@@ -7,7 +7,7 @@ import msgspec
 
 from raftd.cli.support.argument_types import ID
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
-from raftd.errors import UNDECODABLE, CommandRefused
+from raftd.common.errors import UNDECODABLE, CommandRefused
 
 
 @click.command(short_help="Send a signal to a job with steps.")

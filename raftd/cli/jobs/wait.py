@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 import click
 
 from raftd.cli.support.argument_types import ID, is_specified
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_output import OUTCOME_TEXTS, print_body
-from raftd.client.errors import NotFound, TimedOut
+from raftd.client.errors import TimedOut
 from raftd.common.diagnostics import print_error
 from raftd.common.number_options import SECONDS
 
 _EXIT_STATUSES = {"dead": 3, "cancelled": 4, "expired": 5, "removed": 6}
+_RESULT_GONE_STATUS = 7
 #: As in timeout(1).
 _TIMEOUT_STATUS = 124
-_UNUSED_ID = (1 << 63) - 1
 
 wait_timeout_option = click.option(
     "--wait-timeout",
@@ -31,20 +29,18 @@ wait_timeout_option = click.option(
 @wait_timeout_option
 @cluster_options()
 def wait(id: int, wait_timeout: float | None, cluster: ClusterClient) -> None:
-    """Wait until job ID ends, and print its result if its tube retains results.
+    """Wait until job ID ends, and print its result.
 
     Exit with status 0 if the job is done, 3 if it is dead or buried, 4 if it was cancelled, 5 if it
-    expired, 6 if it was removed, 124 after the timeout, and 1 if the job is unknown. The job
-    continues after a timeout.
+    expired, 6 if it was removed, 7 if it is done but its result is missing, 124 after the timeout,
+    and 1 if the job is unknown. The job continues after a timeout.
     """
     wait_for_result(cluster, id, wait_timeout)
 
 
 def check_can_wait(cluster: ClusterClient, tube: str) -> None:
-    """Raise Refused if the user cannot read the tube, or if the cluster is too old for waits."""
+    """Raise Refused if the user cannot read the tube."""
     cluster.client.stats(tube)
-    with suppress(NotFound):
-        cluster.client.wait(_UNUSED_ID, 0)
 
 
 def wait_for_result(cluster: ClusterClient, id: int, timeout_s: float | None) -> None:
@@ -60,9 +56,10 @@ def wait_for_result(cluster: ClusterClient, id: int, timeout_s: float | None) ->
         error = f": {result.error}" if result.error else ""
         print_error(f"job {id} {OUTCOME_TEXTS[result.outcome]}{error}")
         raise SystemExit(_EXIT_STATUSES[result.outcome])
+    if result.result_gone:
+        print_error(f"job {id} is done, but {result.error}")
+        raise SystemExit(_RESULT_GONE_STATUS)
     if result.body:
         print_body(result.body)
-    elif result.result_gone:
-        print_error(f"job {id} is done, but {result.error}")
     else:
-        click.echo(f"job {id} is done, and has no stored result", err=True)
+        click.echo(f"job {id} is done, and has returned nothing", err=True)

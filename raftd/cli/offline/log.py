@@ -36,7 +36,7 @@ def log_verify(directory: str) -> None:
 
     Exit with status 1 if a file is damaged or missing.
     """
-    from raftd.backups.verify import verify_directory
+    from raftd.server.backups.verify import verify_directory
 
     results, problems = verify_directory(open_file_system(), directory)
     for line in results:
@@ -55,7 +55,8 @@ def log_verify(directory: str) -> None:
 @click.option(
     "--kind",
     help="Kind of entry to print: batch, config, noop, time, settings, features, disk-space, "
-    "directory, open-gateway, close-gateway, reachability, tick or unreadable.",
+    "directory, open-gateway, close-gateway, reachability, tick, low-memory, memory-limit, "
+    "disk-limit, evict or unreadable.",
 )
 @click.option(
     "--job", type=click.IntRange(1), help="Print only commands that refer to this job id."

@@ -11,17 +11,16 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import asdict
 
-from raftd.cli.support.output import with_aliases
 from raftd.cli.support.times import format_log_time
+from raftd.common.errors import CorruptionError
+from raftd.common.limits import ENDLESS_PAUSE_MS
 from raftd.common.reporting import printable
-from raftd.errors import CorruptionError
-from raftd.limits import ENDLESS_PAUSE_MS
+from raftd.protocol.schema import commands as c
+from raftd.protocol.schema import operations, users
 from raftd.raft.membership import decode
 from raftd.raft.messages import Configuration, Entry, EntryKind
-from raftd.schema import commands as c
-from raftd.schema import operations, users
-from raftd.storage.filesystem import FileSystem
-from raftd.storage.inspect import find_identity, find_segments
+from raftd.server.storage.filesystem import FileSystem
+from raftd.server.storage.inspect import find_identity, find_segments
 
 #: Maximum number of body bytes to display.
 _MAX_BODY_BYTES = 40
@@ -30,16 +29,6 @@ _MAX_BODY_BYTES = 40
 _SECRETS = {"token", "proof", "salt", "digest"}
 _REDACTED = b"[redacted]"
 
-#: Former names of JSON fields, which are still printed.
-_ALIASES = {"session_timeout_ms": "session_grace_ms", "link_keys": "notices"}
-#: Values of `type` in JSON for classes that have been renamed.
-_FORMER_TYPE_NAMES: dict[type, str] = {
-    c.SessionRequest: "Ask",
-    c.ChangeSchedule: "OfSchedule",
-    c.BulkPut: "PutRun",
-    operations.StopReserving: "Cancel",
-    operations.StoreResultRecord: "SetValue",
-}
 #: Values of `command` in JSON that differ from the class name in snake case.
 _COMMAND_NAMES: dict[type, str] = {
     c.SessionRequest: "operation",
@@ -144,6 +133,7 @@ _PAYLOADS: dict[type, str] = {
     c.Tick: "tick",
     c.LowMemory: "low-memory",
     c.MemoryLimit: "memory-limit",
+    c.DiskLimit: "disk-limit",
     c.Evict: "evict",
 }
 KINDS = ("noop", "config", "time", *_PAYLOADS.values(), "unreadable")
@@ -184,13 +174,12 @@ def command_name(kind: type) -> str:
 
 
 def as_builtins(value: Any) -> Any:
-    """Convert a value for JSON: structs to mappings with a type, bytes to text or base64."""
+    """Convert a value for JSON: structs to mappings, bytes to text or base64."""
     if isinstance(value, msgspec.Struct):
-        kind = type(value)
-        names = {"type": _FORMER_TYPE_NAMES.get(kind, kind.__name__)}
+        fields = as_builtins(asdict(value))
         if isinstance(value, c.Command | operations.Operation | users.Change):
-            names["command"] = command_name(kind)
-        return names | with_aliases(as_builtins(asdict(value)), _ALIASES)
+            return {"command": command_name(type(value)), **fields}
+        return fields
     if isinstance(value, bytes):
         try:
             return value.decode()
@@ -305,5 +294,4 @@ def as_fields(dumped: DumpedEntry) -> dict[str, object]:
         "segment": dumped.segment,
         "replaced": dumped.is_replaced,
         "data": data,
-        "index": entry.index,
     }

@@ -5,12 +5,12 @@ from __future__ import annotations
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from raftd.backups.verify import find_start_problems
 from raftd.cli.support.output import build_table, create_console, format_size
 from raftd.common.console_width import ensure_width
-from raftd.storage.bodies import body_path
-from raftd.storage.filesystem import FileSystem
-from raftd.storage.inspect import (
+from raftd.server.backups.verify import find_start_problems
+from raftd.server.storage.bodies import body_path
+from raftd.server.storage.filesystem import FileSystem
+from raftd.server.storage.inspect import (
     SegmentReport,
     SnapshotReport,
     find_body_files,

@@ -7,7 +7,7 @@ import click
 from raftd.cli.support.directory_options import directory_options, find_directory
 from raftd.cli.support.new_cluster import member_address, print_next_steps
 from raftd.common.diagnostics import warn
-from raftd.errors import CommandRefused
+from raftd.common.errors import CommandRefused
 
 
 @click.command(short_help="Diagnose and repair a node's data directory.")
@@ -44,11 +44,11 @@ def recover(
     directory, and keeps the old directory next to the new one. Use it if too few nodes remain to
     form a majority. Jobs stored only on other nodes are lost.
     """
-    from raftd.backups import recover as recovery
-    from raftd.backups.data_directory import check_directory
-    from raftd.config import load
-    from raftd.storage.filesystem import RealFileSystem
-    from raftd.storage.inspect import read_log
+    from raftd.server.backups import recover as recovery
+    from raftd.server.backups.data_directory import check_directory
+    from raftd.server.config import load
+    from raftd.server.storage.filesystem import RealFileSystem
+    from raftd.server.storage.inspect import read_log
 
     if accept_tail and new_cluster:
         raise click.UsageError("--new-cluster and --accept-tail cannot be combined")

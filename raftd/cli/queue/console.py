@@ -13,13 +13,13 @@ from raftd.cli.queue.console_connection import LineClient, NotConnected
 from raftd.cli.support.argument_types import parse_endpoint
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options, find_listeners
 from raftd.cli.support.output import printable_text
-from raftd.client.tls import TlsFiles
-from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
+from raftd.common.errors import CommandRefused
+from raftd.common.limits import MAX_JOB_BYTES_CEILING
 from raftd.common.reporting import printable
-from raftd.errors import CommandRefused
-from raftd.limits import MAX_JOB_BYTES_CEILING
-from raftd.wire.line import VERBS, LineParser
+from raftd.protocol.connection.tls import TlsFiles
+from raftd.protocol.connection.url import HostPort
+from raftd.protocol.wire.line import VERBS, LineParser
 
 #: The arguments and the description of each command.
 COMMANDS = {name: (verb.arguments, verb.summary) for name, verb in VERBS.items()} | {

@@ -8,11 +8,11 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
-from raftd.client.tls import TlsFiles, describe_connection_error, tunnel
-from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
-from raftd.errors import RaftdError
-from raftd.wire.line_reply_parser import ReplyParser
+from raftd.common.errors import RaftdError
+from raftd.protocol.connection.tls import TlsFiles, describe_connection_error, tunnel
+from raftd.protocol.connection.url import HostPort
+from raftd.protocol.wire.line_reply_parser import ReplyParser
 
 _CONNECT_TIMEOUT_S = 3.0
 _RETRY_INTERVAL_S = 0.3

@@ -13,9 +13,9 @@ import click
 
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.moved_jobs import report_moved_jobs
+from raftd.common.errors import CommandRefused
 from raftd.common.new_files import check_does_not_exist
-from raftd.errors import CommandRefused
-from raftd.system import files
+from raftd.common.system import files
 
 
 @click.command(short_help="Write tubes and their jobs as JSON lines.")
@@ -35,8 +35,8 @@ def export(tubes: tuple[str, ...], out: str, dry_run: bool, cluster: ClusterClie
     TUBE can contain * as a wildcard. The default is all tubes that you can read. The jobs stay in
     the cluster. See `raftd docs moving`.
     """
-    from raftd.moving.export import export_lines
-    from raftd.moving.file_format import encode_line
+    from raftd.cli.moving.file_export import export_lines
+    from raftd.cli.moving.file_format import encode_line
 
     if out != "-":
         check_does_not_exist(out)

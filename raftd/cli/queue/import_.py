@@ -35,9 +35,9 @@ def import_(source: str, follow: bool, dry_run: bool, cluster: ClusterClient) ->
     fails, run it again: no job is lost or doubled. --timeout also limits the waits for beanstalkd
     and for room in the cluster. See `raftd docs moving`.
     """
-    from raftd.moving.beanstalkd import Beanstalkd
-    from raftd.moving.beanstalkd_import import BeanstalkdImport
-    from raftd.moving.file_import import FileImport
+    from raftd.cli.moving.beanstalkd import Beanstalkd
+    from raftd.cli.moving.beanstalkd_import import BeanstalkdImport
+    from raftd.cli.moving.file_import import FileImport
 
     address = None
     if source.startswith(_SCHEME):

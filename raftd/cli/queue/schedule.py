@@ -24,7 +24,7 @@ from raftd.cli.support.output import (
 from raftd.cli.support.times import format_time, parse_time
 from raftd.client.errors import NotFound
 from raftd.common.number_options import Number
-from raftd.wire.schedule_document import ScheduleDocument
+from raftd.protocol.wire.schedule_document import ScheduleDocument
 
 if TYPE_CHECKING:
     from raftd.client import ScheduleInfo
@@ -80,7 +80,7 @@ def schedule() -> None:
 @click.option(
     "--catch-up",
     type=click.Choice(["none", "one"]),
-    help="Number of jobs to put after one or more missed occurrences.  [default: none]",
+    help="Number of jobs to put after one or more missed occurrences.  [default: one]",
 )
 @click.option(
     "--overlap",

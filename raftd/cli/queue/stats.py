@@ -10,7 +10,7 @@ from msgspec.structs import asdict
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_output import format_numbers, format_pause, tube_fields
 from raftd.cli.support.output import json_object, print_fields, print_json
-from raftd.errors import CommandRefused
+from raftd.common.errors import CommandRefused
 
 
 @click.command(short_help="Show tube statistics.")

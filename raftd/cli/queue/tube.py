@@ -14,22 +14,23 @@ from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_output import format_duration, format_pause, tube_fields
 from raftd.cli.support.output import JsonFormat, json_rows, print_rows, print_table, progress_bar
 from raftd.client import internal
+from raftd.client.calls.tubes import set_policies
 from raftd.client.errors import Conflict, NotAuthorized
+from raftd.common.errors import CommandRefused, RaftdError
+from raftd.common.limits import MAX_GROUPS_LISTED, MAX_TUBES_PER_REQUEST
 from raftd.common.number_options import SECONDS, Number
-from raftd.errors import CommandRefused, RaftdError
-from raftd.limits import MAX_GROUPS_LISTED, MAX_TUBES_PER_REQUEST
-from raftd.schema.figures import Figures
-from raftd.schema.policy import Policy, forms_cycle
-from raftd.schema.tube_purposes import is_internal
-from raftd.wire.client import FiguresFound, FiguresRequest
-from raftd.wire.policy_document import (
+from raftd.protocol.schema.figures import Figures
+from raftd.protocol.schema.policy import Policy, forms_cycle
+from raftd.protocol.schema.tube_purposes import is_internal
+from raftd.protocol.wire.client import FiguresFound, FiguresRequest
+from raftd.protocol.wire.declarations import find_overrides
+from raftd.protocol.wire.policy_document import (
     PolicyDocument,
-    advise_burst,
     parse_document,
     to_document,
     to_policy,
 )
-from raftd.wire.tube_names import TUBE_NAME, is_tube_name
+from raftd.protocol.wire.tube_names import TUBE_NAME, is_tube_name
 
 if TYPE_CHECKING:
     from raftd.client import GroupStats, Stats, TubePolicy
@@ -47,71 +48,64 @@ def tube() -> None:
 @click.argument("tube")
 @click.argument("fields", nargs=-1, required=True, metavar="FIELD=VALUE...")
 @click.option(
-    "--update",
-    is_flag=True,
-    help="Change only the specified fields. FIELD= without a value removes a field.",
+    "--update/--replace",
+    default=True,
+    help="Change only the specified fields, or reset all other fields.  [default: update]",
 )
 @version_option
 @cluster_options()
 def set_policy(
     tube: str, fields: tuple[str, ...], update: bool, version: int | None, cluster: ClusterClient
 ) -> None:
-    """Set the policy of TUBE. Omitted fields are reset to their defaults and listed as removed.
+    """Change fields of the policy of TUBE. FIELD= without a value resets a field.
 
-    With --update, omitted fields do not change.
+    If a task declares the policy, the change overrides it until the task changes the same field.
+    After --replace, the next worker that starts restores the task's options.
 
-    Example: raftd tube set mail --update max_attempts=5 'backoff=[1, 60]' dead_letter=mail.dead
+    Example: raftd tube set mail max_attempts=5 'backoff=[1, 60]' dead_letter=mail.dead
     """
     from raftd.common.yamlfile import to_yaml
 
-    policy = _parse_fields(fields, update)
+    policy = _parse_fields(fields)
     current = cluster.client.policy(tube)
     before = msgspec.to_builtins(current.policy) if current is not None else {}
     if update:
         if version is None:
             version = current.version if current is not None else 0
-        names = PolicyDocument.__struct_fields__
-        policy = {
-            name: value
-            for name, value in (before | policy).items()
-            if value is not None or name not in names  # an unknown field is an error
-        }
-    cluster.client.set_policy(tube, policy, version)
+        if "ordered" in policy and not policy["ordered"]:
+            policy.setdefault("on_dead", None)  # the user may never have set it
+        policy = before | policy
+    names = PolicyDocument.__struct_fields__
+    policy = {
+        name: value
+        for name, value in policy.items()
+        if value is not None or name not in names  # an unknown field is an error
+    }
+    versions = {} if version is None else {tube: version}
+    internal.call(cluster.client, set_policies({tube: policy}, versions, is_override=update))
     new = _find_policy(cluster, tube)
     _print_policies([new])
     after = msgspec.to_builtins(new.policy)
     for name, value in before.items():
         if name not in after:
             click.echo(f"  # removed: {name}: {to_yaml(value)}")
-    _warn_of_small_burst(tube, new.policy)
 
 
-def _warn_of_small_burst(tube: str, policy: PolicyDocument | None) -> None:
-    if policy is not None and (burst := advise_burst(policy.rate, policy.burst)):
-        text = f"burst={policy.burst} can keep tube {tube!r} below its rate; set burst={burst}"
-        click.echo(f"warning: {text}", err=True)
-
-
-def _parse_fields(fields: Iterable[str], update: bool) -> dict[str, object]:
-    """Parse arguments of the form FIELD=VALUE. With `update`, a value can be empty."""
+def _parse_fields(fields: Iterable[str]) -> dict[str, object]:
+    """Parse arguments of the form FIELD=VALUE. An empty value is None."""
     from raftd.common.yamlfile import convert_scalars, parse_yaml
 
     policy: dict[str, object] = {}
-    removal = "write {}= without a value" if update else "omit the field"
     for field in fields:
         name, equals, value = field.partition("=")
         if not equals:
             raise click.UsageError(f"invalid field {field!r}: expected FIELD=VALUE")
         if name in policy:
             raise click.UsageError(f"field {name!r} is specified twice")
-        if not value and not update:
-            raise click.UsageError(
-                f"field {name!r} has no value: omit the field to remove its limit"
-            )
         if name == "dead_letter" and value.lower() == "null":
             raise click.UsageError(
                 f"field {name!r}: {value} is ambiguous: to unset the dead letter tube, "
-                f"{removal.format(name)}; to use a tube with this name, quote it: "
+                f"write {name}= without a value; to use a tube with this name, quote it: "
                 f"'{name}=\"{value}\"'"
             )
         try:
@@ -174,7 +168,7 @@ def apply_policies(file: str, prune: bool, dry_run: bool, cluster: ClusterClient
     differences = []
     for name, document in sorted(documents.items()):
         before = current[name].policy if name in current else None
-        after = _as_stored(cluster, document) if document is not None else None
+        after = _as_stored(document) if document is not None else None
         if before != after:
             changes[name] = document
             differences.append(_format_difference(name, before, after))
@@ -187,16 +181,13 @@ def apply_policies(file: str, prune: bool, dry_run: bool, cluster: ClusterClient
                 cluster.client.policy(name)
             raise
     click.echo("".join(differences), nl=False)
-    for name, document in changes.items():
-        _warn_of_small_burst(name, document)
     if dry_run and changes:
         raise SystemExit(2)
 
 
-def _as_stored(cluster: ClusterClient, document: PolicyDocument) -> PolicyDocument:
+def _as_stored(document: PolicyDocument) -> PolicyDocument:
     """Return the policy that the cluster would show after `document` was set."""
-    rate = internal.round_rate(cluster.client, document.rate)
-    return msgspec.structs.replace(to_document(to_policy(document)), rate=rate)
+    return to_document(to_policy(document))
 
 
 @tube.command("groups", short_help="Show the largest groups, and what blocks each.")
@@ -293,7 +284,7 @@ def replay(
     if (to is not None) + kick + delete > 1:
         raise click.UsageError("--to, --kick and --delete cannot be combined")
     count, selection = cluster.client.count_dead(
-        tube, error=error, origin=origin, older=older, newer=newer
+        tube, error=error, source_tube=origin, older=older, newer=newer
     )
     if dry_run:
         click.echo(count)
@@ -423,8 +414,21 @@ def _print_policies(policies: Iterable[TubePolicy]) -> None:
         lines = _format_policy(policy.policy)
         name = to_yaml(policy.tube)
         click.echo(f"{name}:{'' if lines else ' {}'}  # version {policy.version}")
+        notes = {
+            field: f"override; the task declares {_format_value(value)}"
+            for field, value in find_overrides(policy).items()
+        }
         for line in lines:
-            click.echo(f"  {line}")
+            note = notes.pop(line.partition(":")[0], "")
+            click.echo(f"  {line}  # {note}" if note else f"  {line}")
+        for field, note in notes.items():
+            click.echo(f"  # no {field}: {note}")
+
+
+def _format_value(value: object) -> str:
+    from raftd.common.yamlfile import to_yaml
+
+    return "none" if value is None else to_yaml(msgspec.to_builtins(value))
 
 
 def _format_difference(
@@ -480,12 +484,11 @@ def _request_figures(
     """Return the recent figures of the tubes, and the waits of their oldest jobs."""
     recent: dict[str, Figures] = {}
     waited_ms: dict[str, int] = {}
-    with suppress(CommandRefused):  # an older node has no figures
-        for start in range(0, len(names), MAX_TUBES_PER_REQUEST):
-            request = FiguresRequest(1, names[start : start + MAX_TUBES_PER_REQUEST])
-            found = cluster.request(request, FiguresFound)
-            recent |= found.tubes
-            waited_ms |= found.waited_ms
+    for start in range(0, len(names), MAX_TUBES_PER_REQUEST):
+        request = FiguresRequest(1, names[start : start + MAX_TUBES_PER_REQUEST])
+        found = cluster.request(request, FiguresFound)
+        recent |= found.tubes
+        waited_ms |= found.waited_ms
     return recent, waited_ms
 
 

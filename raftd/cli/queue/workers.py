@@ -9,11 +9,11 @@ import click
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.output import JsonFormat, json_rows, print_table, stream_rows
 from raftd.cli.support.times import format_span
+from raftd.common.errors import CommandRefused
 from raftd.common.reporting import printable
-from raftd.errors import CommandRefused
-from raftd.schema.worker_ids import NO_WORKER, format_worker_id, parse_worker_id
-from raftd.wire.client import WorkerInfo
-from raftd.wire.worker_document import WorkerDocument
+from raftd.protocol.schema.worker_ids import NO_WORKER, format_worker_id, parse_worker_id
+from raftd.protocol.wire.client import WorkerInfo
+from raftd.protocol.wire.worker_document import WorkerDocument
 
 _HEADINGS = ("id", "name", "user", "node", "state", "jobs", "oldest", "running", "tubes")
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from raftd.cli.support.cluster_options import ClusterClient, check_reply
-from raftd.errors import CommandRefused
-from raftd.jobs.auth.users import Access, Token, User, removes_access
-from raftd.schema.replies import AccessChanged, AccessRefused
-from raftd.schema.users import Change, Password, find_operator_methods
-from raftd.wire import client as w
-from raftd.wire.validation import find_access_problem
+from raftd.common.errors import CommandRefused
+from raftd.protocol.schema.replies import AccessChanged, AccessRefused
+from raftd.protocol.schema.users import Change, Password, find_operator_methods
+from raftd.protocol.wire import client as w
+from raftd.protocol.wire.validation import find_access_problem
+from raftd.server.jobs.auth.users import Access, Token, User, removes_access
 
 #: Error message for each reason in `AccessRefused`.
 _ERRORS = {
@@ -43,7 +43,8 @@ def change_access(cluster: ClusterClient, *changes: Change, force: bool = False)
 def _try_on_copy(cluster: ClusterClient, changes: list[Change]) -> AccessChanged | AccessRefused:
     """Apply the changes to a copy of the users, and return the reply.
 
-    Below feature level 8, the cluster does not check that an operator can still log in.
+    The cluster also checks that an operator can still log in, but counts the certificate of the
+    connection. A command requires a token or a password, because a certificate expires.
     """
     access = Access()
     for info in request_users(cluster, ""):

@@ -8,8 +8,8 @@ import click
 import msgspec
 
 from raftd.cli.security.access_requests import read_audit_log
-from raftd.cli.support.cluster_options import ClusterClient, admin_options
-from raftd.cli.support.output import JsonFormat, json_rows, print_rows, print_table, with_aliases
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options
+from raftd.cli.support.output import JsonFormat, json_rows, print_rows, print_table, rename_fields
 from raftd.cli.support.times import format_span
 
 
@@ -20,7 +20,7 @@ from raftd.cli.support.times import format_span
 @click.option(
     "--by", metavar="USER", help="Show only changes made by this user.  [default: all users]"
 )
-@admin_options()
+@cluster_options()
 @json_rows("lines")
 def audit(limit: int, by: str | None, cluster: ClusterClient, form: JsonFormat | None) -> None:
     """Show changes to users, grants, members, policies, schedules and tubes, newest first.
@@ -34,7 +34,7 @@ def audit(limit: int, by: str | None, cluster: ClusterClient, form: JsonFormat |
     records = list(islice(selected, limit))
     if form is not None:
         rows = map(msgspec.structs.asdict, records)
-        print_rows((with_aliases(row, {"index": "entry"}) for row in rows), form)
+        print_rows((rename_fields(row, {"index": "entry"}) for row in rows), form)
         return
     cells = (
         (

@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING
 from raftd.cli.security.access_requests import read_audit_log
 from raftd.cli.security.issued_secret import DEFAULT_TOKEN, issue_token
 from raftd.cli.support.cluster_options import ClusterClient, format_url
-from raftd.client.admin_connection import connect_to_any
-from raftd.client.credentials import CredentialFiles
-from raftd.client.tls import TlsFiles
+from raftd.common.errors import CommandRefused, LoginFailed, NodeUnreachable, RaftdError
 from raftd.common.new_files import check_does_not_exist
-from raftd.errors import CommandRefused, LoginFailed, NodeUnreachable, RaftdError
-from raftd.schema.users import AddToken, Change
-from raftd.wire.client import Members, MembersRequest
+from raftd.protocol.connection.admin import connect_to_any
+from raftd.protocol.connection.credentials import CredentialFiles
+from raftd.protocol.connection.tls import TlsFiles
+from raftd.protocol.schema.users import AddToken, Change
+from raftd.protocol.wire.client import Members, MembersRequest
 
 if TYPE_CHECKING:
-    from raftd.pki.authority import CertifiedKey
+    from raftd.server.pki.authority import CertifiedKey
 
 #: Default lifetime of a certificate in days.
 CERTIFICATE_DAYS = 365
@@ -59,8 +59,8 @@ def check_certificate_name(user: str) -> None:
 
 def read_authority(directory: Path) -> CertifiedKey:
     """Read the CA certificate and key. Raises RaftdError."""
-    from raftd.pki.authority import CertifiedKey, read_key
-    from raftd.pki.pem import read_certificates
+    from raftd.server.pki.authority import CertifiedKey, read_key
+    from raftd.server.pki.pem import read_certificates
 
     if not (directory / "ca.key").exists():
         raise RaftdError(
@@ -104,8 +104,8 @@ def issue_credentials(
     name = cluster.request(MembersRequest(1), Members).cluster
     ca = Path(cluster.tls.ca) if cluster.tls is not None and cluster.tls.ca else None
     if ca is not None and ca.with_name("ca.key").exists():
-        from raftd.pki.authority import is_trusted, new_client, reusable_key, save
-        from raftd.pki.pem import read_certificates
+        from raftd.server.pki.authority import is_trusted, new_client, reusable_key, save
+        from raftd.server.pki.pem import read_certificates
 
         key, old = reusable_key(ca.parent, user), ca.with_name(f"{user}.pem")
         is_known = key is not None or (

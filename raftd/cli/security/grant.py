@@ -7,8 +7,8 @@ import click
 from raftd.cli.security.access_requests import change_access
 from raftd.cli.security.roles import combine
 from raftd.cli.security.shared_options import force_option, grant_arguments
-from raftd.cli.support.cluster_options import ClusterClient, admin_options
-from raftd.schema.users import AddGrant, Right
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options
+from raftd.protocol.schema.users import AddGrant, Right
 
 
 @click.command(short_help="Grant a right to a user.")
@@ -17,7 +17,7 @@ from raftd.schema.users import AddGrant, Right
     "--deny", is_flag=True, help="Deny the right. A denial takes precedence over all grants."
 )
 @force_option
-@admin_options()
+@cluster_options()
 def grant(
     user: str, right: list[Right], tubes: list[str], deny: bool, force: bool, cluster: ClusterClient
 ) -> None:
@@ -28,6 +28,7 @@ def grant(
     \b
     put      put jobs
     work     reserve jobs; delete, release, bury and touch reserved jobs
+    observe  show only the figures of tubes; on '*', also metrics and the status
     read     show tubes, jobs, policies and schedules
     manage   kick jobs; delete jobs that are not reserved; pause and declare tubes;
              set policies and schedules; replay dead letters

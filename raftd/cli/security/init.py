@@ -17,12 +17,18 @@ from raftd.cli.security.client_files import (
 )
 from raftd.cli.security.issued_secret import DEFAULT_TOKEN, issue_token
 from raftd.cli.security.shared_options import out_option
-from raftd.cli.support.cluster_options import ClusterClient, admin_options, format_url
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options, format_url
+from raftd.common.errors import CommandRefused, NodeNotResponding
 from raftd.common.new_files import check_does_not_exist
-from raftd.errors import CommandRefused, NodeNotResponding
-from raftd.schema.levels import ACCESS_LEVEL
-from raftd.schema.users import ALL_TUBES, AddGrant, AddToken, AddUser, Grant, Right
-from raftd.wire.client import Status, StatusRequest, UsersFound, WhoAmIRequest
+from raftd.protocol.schema.users import (
+    ALL_TUBES,
+    FULL_RIGHTS,
+    AddGrant,
+    AddToken,
+    AddUser,
+    Grant,
+)
+from raftd.protocol.wire.client import Status, StatusRequest, UsersFound, WhoAmIRequest
 
 _POLL_S = 0.2
 
@@ -30,7 +36,7 @@ _POLL_S = 0.2
 @click.command(short_help="Create the first administrator and enable authentication.")
 @click.argument("name")
 @out_option
-@admin_options(60.0)
+@cluster_options(60.0)
 def init(name: str, out: str | None, cluster: ClusterClient) -> None:
     """Create the user NAME with all rights, enable authentication, and print a token.
 
@@ -42,11 +48,11 @@ def init(name: str, out: str | None, cluster: ClusterClient) -> None:
     if out is not None:
         check_does_not_exist(out)
     if cluster.config is not None:
-        _wait_for_start(cluster)
+        _wait_for_leader(cluster)
     if cluster.request(WhoAmIRequest(1), UsersFound).users:
         raise CommandRefused("the cluster already has users: to add another, run `raftd user add`")
     with issue_token(out) as digest:
-        grants = [AddGrant(name, Grant(right, ALL_TUBES)) for right in Right]
+        grants = [AddGrant(name, Grant(right, ALL_TUBES)) for right in FULL_RIGHTS]
         change_access(cluster, AddUser(name), AddToken(name, DEFAULT_TOKEN, digest), *grants)
         click.echo(
             f"User {name} has all rights. Authentication is now required for all clients.", err=True
@@ -61,16 +67,13 @@ def init(name: str, out: str | None, cluster: ClusterClient) -> None:
     )
 
 
-def _wait_for_start(cluster: ClusterClient) -> None:
-    """Wait until the cluster supports users, or until the timeout has expired.
-
-    The feature level of a new cluster rises only after all nodes have connected.
-    """
+def _wait_for_leader(cluster: ClusterClient) -> None:
+    """Wait until the cluster has a leader, or until the timeout has expired."""
     deadline_s = time.monotonic() + cluster.timeout_s
     for attempt in count():
         with suppress(NodeNotResponding):
             reply = cluster.connection.send_request(StatusRequest(1)).reply
-            if not isinstance(reply, Status) or reply.feature_level >= ACCESS_LEVEL:
+            if not isinstance(reply, Status) or reply.leader:
                 return
         if time.monotonic() >= deadline_s:
             return

@@ -10,9 +10,15 @@ from contextlib import contextmanager
 import click
 
 from raftd.common.diagnostics import warn
+from raftd.common.errors import (
+    CommandRefused,
+    ConfigError,
+    LoginFailed,
+    NodeUnreachable,
+    RaftdError,
+)
 from raftd.common.new_files import write_secret
 from raftd.common.passwords import hash_token, new_token
-from raftd.errors import CommandRefused, ConfigError, LoginFailed, NodeUnreachable, RaftdError
 
 DEFAULT_TOKEN = "first"
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from raftd.cli.support.cluster_options import ClusterClient
 from raftd.cli.support.times import format_span
-from raftd.errors import ConfigError
-from raftd.wire.client import Members, MembersRequest, TokenInfo, UserInfo
+from raftd.common.errors import ConfigError
+from raftd.protocol.wire.client import Members, MembersRequest, TokenInfo, UserInfo
 
 #: The paths of valid certificates by user, or None without TLS.
 CertificatePaths = dict[str, list[Path]] | None
@@ -25,9 +25,9 @@ def find_certificate_paths(cluster: ClusterClient) -> CertificatePaths:
         return None
     if not cluster.tls.ca:
         return {}
-    from raftd.pki.authority import find_certificates, read_revocation_lists
-    from raftd.pki.identity import find_certified_user
-    from raftd.pki.revocations import Revocations, identify
+    from raftd.server.pki.authority import find_certificates, read_revocation_lists
+    from raftd.server.pki.identity import find_certified_user
+    from raftd.server.pki.revocations import Revocations, identify
 
     name = cluster.request(MembersRequest(1), Members).cluster
     directory, revocations = Path(cluster.tls.ca).parent, Revocations([])

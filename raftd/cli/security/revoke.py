@@ -7,8 +7,8 @@ import click
 from raftd.cli.security.access_requests import change_access
 from raftd.cli.security.roles import combine
 from raftd.cli.security.shared_options import force_option, grant_arguments
-from raftd.cli.support.cluster_options import ClusterClient, admin_options
-from raftd.schema.users import RemoveGrant, Right
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options
+from raftd.protocol.schema.users import RemoveGrant, Right
 
 
 @click.command(short_help="Revoke a grant.")
@@ -17,7 +17,7 @@ from raftd.schema.users import RemoveGrant, Right
     "--deny", is_flag=True, help="Revoke a denial that was created with `raftd grant --deny`."
 )
 @force_option
-@admin_options()
+@cluster_options()
 def revoke(
     user: str, right: list[Right], tubes: list[str], deny: bool, force: bool, cluster: ClusterClient
 ) -> None:

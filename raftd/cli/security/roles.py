@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import product
 
-from raftd.errors import CommandRefused
-from raftd.jobs.auth.grants import Patterns
-from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX
-from raftd.schema.users import ALL_TUBES, Grant, Right
+from raftd.common.errors import CommandRefused
+from raftd.protocol.schema.tube_purposes import RESULT_TUBE_PREFIX
+from raftd.protocol.schema.users import ALL_TUBES, Grant, Right
+from raftd.server.jobs.auth.grants import Patterns
 
 _PUT, _WORK, _READ, _MANAGE = Right.PUT, Right.WORK, Right.READ, Right.MANAGE
 
@@ -21,7 +21,7 @@ ROLES = {
     "dramatiq": (_PUT, _WORK, _READ),
     "taskiq": (_PUT, _WORK, _READ),
     "django": (_PUT, _WORK, _READ),
-    "monitor": (_READ,),
+    "monitor": (Right.OBSERVE,),
     "operator": (_PUT, _WORK, _READ, _MANAGE),
 }
 #: The roles that apply to all tubes by default.
@@ -59,7 +59,6 @@ TASKS = {{
     "default": {{
         "BACKEND": "raftd.django.RaftdBackend",
         "QUEUES": ["{queue}"],
-        "OPTIONS": {{"ENQUEUE_ON_COMMIT": True}},
     }}
 }}
 task = functools.partial(task, queue_name="{queue}")""",
@@ -106,10 +105,22 @@ def find_overlap(tubes: Iterable[str], grants: Iterable[Grant]) -> tuple[str, st
     others = (
         grant.tubes
         for grant in grants
-        if grant.right is not _READ and not grant.is_denied
+        if grant.right not in (_READ, Right.OBSERVE) and not grant.is_denied
         if grant.tubes != ALL_TUBES and not grant.tubes.endswith(".pidbox")
     )
     return next((pair for pair in product(tubes, others) if _overlaps(*pair)), None)
+
+
+def check_default_tubes(user: str, others: Mapping[str, Iterable[Grant]]) -> None:
+    """Raise CommandRefused if the default tubes of `user` overlap those that another user has."""
+    for name, grants in others.items():
+        defaults = (grant for grant in grants if grant.tubes in (name, f"{name}.*"))
+        if name != user and (overlap := find_overlap([user, f"{user}.*"], defaults)):
+            raise CommandRefused(
+                f"the tubes {overlap[0]!r} of user {user} would overlap {overlap[1]!r} of user "
+                f"{name}: use a hyphen instead of the period, or name the tubes to share them. "
+                "Nothing was changed"
+            )
 
 
 def _overlaps(first: str, second: str) -> bool:

@@ -7,7 +7,7 @@ import os
 import click
 
 from raftd.cli.support.argument_types import combine_options
-from raftd.schema.users import ALL_TUBES, Right
+from raftd.protocol.schema.users import ALL_TUBES, Right
 
 _RIGHTS = click.Choice([right.value for right in Right])
 

@@ -18,17 +18,17 @@ from raftd.cli.security.client_files import (
     read_authority,
 )
 from raftd.cli.support.cluster_options import format_url
-from raftd.client.url import parse_addresses
+from raftd.common.errors import CommandRefused, ConfigError, RaftdError
+from raftd.common.limits import CERTIFICATE_WARNING_DAYS
 from raftd.common.reporting import format_command
-from raftd.errors import CommandRefused, ConfigError, RaftdError
-from raftd.limits import CERTIFICATE_WARNING_DAYS
+from raftd.protocol.connection.url import parse_addresses
 
 if TYPE_CHECKING:
     from cryptography.x509 import Certificate
 
-    from raftd.config import Config, Tls
-    from raftd.pki.authority import CertifiedKey
-    from raftd.pki.certificate_loader import Certificates
+    from raftd.server.config import Config, Tls
+    from raftd.server.pki.authority import CertifiedKey
+    from raftd.server.pki.certificate_loader import Certificates
 
 _DAYS = click.option(
     "--days",
@@ -64,8 +64,8 @@ def init(config: str, directory: Path | None, days: int) -> None:
     Copy ca.pem, crl.pem, node-ID.pem and node-ID.key to each node. Do not keep ca.key on a node,
     because it can be used to impersonate any node.
     """
-    from raftd.config import is_this_machine, load
-    from raftd.pki.authority import (
+    from raftd.server.config import is_this_machine, load
+    from raftd.server.pki.authority import (
         create_revocation_list,
         new_authority,
         new_client,
@@ -152,17 +152,16 @@ def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...])
     A client certificate is renewed if it is in the directory with its key and is not revoked. The
     revocation list is renewed if it would expire before the new certificates.
     """
-    from raftd.config import load
-    from raftd.pki.authority import (
+    from raftd.server.config import load
+    from raftd.server.pki.authority import (
         find_certificates,
-        has_host_name,
         new_client,
         new_node,
         reusable_key,
         save,
     )
-    from raftd.pki.identity import find_uris
-    from raftd.pki.uris import find_user
+    from raftd.server.pki.identity import find_uris
+    from raftd.server.pki.uris import find_user
 
     directory = _find_directory(directory, config)
     loaded = load(config)
@@ -175,16 +174,9 @@ def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...])
     for id in node or loaded.nodes:
         name, hosts = f"node-{id}", _find_hosts(loaded, id)
         key = reusable_key(directory, name)
-        host = loaded.address(id).host
-        keeps_dot = host.endswith(".") and has_host_name(directory / f"{name}.pem", host)
-        signed = new_node(authority, loaded.cluster, id, hosts, days, key, [host] * keeps_dot)
+        signed = new_node(authority, loaded.cluster, id, hosts, days, key)
         save(directory, name, signed)
         note = f"; generated a new {name}.key: copy both files" if key is None else ""
-        if keeps_dot:
-            note += (
-                f"; kept the final dot of {host!r}, which Python clients before 0.4.0 need and "
-                f"some Go clients reject: to omit it, delete {name}.pem and renew again"
-            )
         _print_expiry(directory, name, signed, note)
     for path, certificate in [] if node else [*find_certificates(directory)]:
         user = find_user(loaded.cluster, find_uris(certificate))
@@ -201,7 +193,7 @@ def _renew_revocation_list(directory: Path, authority: CertifiedKey, days: int) 
 
     The procedure for replacing an authority keeps only the first list.
     """
-    from raftd.pki.authority import read_revocation_lists, update_revocation_list
+    from raftd.server.pki.authority import read_revocation_lists, update_revocation_list
 
     if not (lists := read_revocation_lists(directory)):
         return
@@ -213,7 +205,7 @@ def _renew_revocation_list(directory: Path, authority: CertifiedKey, days: int) 
 
 def _find_hosts(config: Config, node: int) -> list[str]:
     """Return the host names and addresses that clients use to reach a node."""
-    from raftd.web.auth.csrf import host_name
+    from raftd.server.web.auth.csrf import host_name
 
     shared = filter(None, (*config.http_names, config.load_balancer))
     return [config.address(node).host, *filter(None, map(host_name, shared))]
@@ -239,8 +231,8 @@ def client(user: str, config: str, directory: Path | None, days: int, renew: boo
 
     If the cluster has users, the certificate authenticates this user (`raftd user add USER`).
     """
-    from raftd.config import load
-    from raftd.pki.authority import new_client, reusable_key, save
+    from raftd.server.config import load
+    from raftd.server.pki.authority import new_client, reusable_key, save
 
     directory = _find_directory(directory, config)
     check_certificate_name(user)
@@ -284,8 +276,8 @@ def revoke(certificates: tuple[Path, ...], config: str, directory: Path | None) 
     Copy the list to each node afterwards. All other certificates with the same keys are revoked
     too, such as those issued before a renewal.
     """
-    from raftd.pki.authority import has_signed, update_revocation_list
-    from raftd.pki.pem import read_certificates
+    from raftd.server.pki.authority import has_signed, update_revocation_list
+    from raftd.server.pki.pem import read_certificates
 
     directory = _find_directory(directory, config)
     authority = read_authority(directory)
@@ -328,13 +320,13 @@ def check(config: str, warn: int) -> None:
     Exit with status 1 if a certificate is invalid or expires soon, or if a node certificate is
     revoked.
     """
-    from raftd.config import load
-    from raftd.pki.authority import find_certificates
-    from raftd.pki.certificate_loader import Certificates
-    from raftd.pki.identity import find_uris
-    from raftd.pki.pem import read_crls
-    from raftd.pki.revocations import Revocations, identify
-    from raftd.pki.uris import find_user
+    from raftd.server.config import load
+    from raftd.server.pki.authority import find_certificates
+    from raftd.server.pki.certificate_loader import Certificates
+    from raftd.server.pki.identity import find_uris
+    from raftd.server.pki.pem import read_crls
+    from raftd.server.pki.revocations import Revocations, identify
+    from raftd.server.pki.uris import find_user
 
     is_ok = True
     loaded = load(config)
@@ -405,7 +397,7 @@ def _check_usable(certificates: Certificates, files: Tls) -> None:
 
 def _find_remedy(certificates: Certificates, name: str) -> str:
     """Return the remedy for the file that expires first, which the text calls `name`."""
-    from raftd.pki.authority import REPLACE_AUTHORITY
+    from raftd.server.pki.authority import REPLACE_AUTHORITY
 
     return REPLACE_AUTHORITY if certificates.is_authority_first else f"renew {name}"
 

@@ -11,10 +11,10 @@ from raftd.cli.security.access_requests import change_access, request_users
 from raftd.cli.security.issued_secret import DEFAULT_TOKEN, issue_token
 from raftd.cli.security.known_credentials import describe_credentials, find_certificate_paths
 from raftd.cli.security.shared_options import force_option, out_option
-from raftd.cli.support.cluster_options import ClusterClient, admin_options
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.times import UNITS_S
 from raftd.common.reporting import printable
-from raftd.schema.users import AddToken, RemoveToken
+from raftd.protocol.schema.users import AddToken, RemoveToken
 
 
 def _parse_duration_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int:
@@ -45,7 +45,7 @@ def token() -> None:
     help="Time until the token expires, such as 12h or 90d.  [default: never]",
 )
 @out_option
-@admin_options()
+@cluster_options()
 def token_create(
     user: str, name: str, expires: int, out: str | None, cluster: ClusterClient
 ) -> None:
@@ -66,7 +66,7 @@ def token_create(
 @click.argument("user")
 @click.argument("name", default=DEFAULT_TOKEN, metavar="[NAME]")
 @force_option
-@admin_options()
+@cluster_options()
 def token_revoke(user: str, name: str, force: bool, cluster: ClusterClient) -> None:
     """Revoke the token NAME of USER. Connections that use it are logged out.
 

@@ -20,13 +20,13 @@ from raftd.cli.security.known_credentials import (
 )
 from raftd.cli.security.shared_options import force_option
 from raftd.cli.support.argument_types import read_secret
-from raftd.cli.support.cluster_options import ClusterClient, admin_options
-from raftd.cli.support.output import JsonFormat, json_rows, print_rows, print_table, with_aliases
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options
+from raftd.cli.support.output import JsonFormat, json_rows, print_rows, print_table
 from raftd.common.diagnostics import warn
+from raftd.common.errors import CommandRefused
 from raftd.common.passwords import MAX_PASSWORD_BYTES, hash_password, new_salt
 from raftd.common.reporting import format_command
-from raftd.errors import CommandRefused
-from raftd.schema.users import (
+from raftd.protocol.schema.users import (
     AddGrant,
     AddUser,
     Change,
@@ -38,8 +38,8 @@ from raftd.schema.users import (
     SetPassword,
     SetQuota,
 )
-from raftd.wire.client import UserInfo, UsersFound, WhoAmIRequest
-from raftd.wire.validation import MAX_CHANGES_PER_OPERATION, find_access_problem
+from raftd.protocol.wire.client import UserInfo, UsersFound, WhoAmIRequest
+from raftd.protocol.wire.validation import MAX_CHANGES_PER_OPERATION, find_access_problem
 
 
 @click.group(short_help="Manage users, passwords and quotas.")
@@ -68,7 +68,7 @@ def user() -> None:
     help="Directory for the user's credentials: a certificate if ca.key is next to ca.pem, "
     "otherwise a token.",
 )
-@admin_options()
+@cluster_options()
 def user_add(
     name: str,
     role: tuple[str, ...],
@@ -88,7 +88,7 @@ def user_add(
     tasks     put, run and configure typed tasks, or jobs with successors
     celery, dramatiq, taskiq, django
               send and run tasks, and store and read their results
-    monitor   read tubes, jobs and metrics
+    monitor   see metrics and the figures of tubes, but no jobs
     operator  all rights
     """
     if tubes and not role:
@@ -99,6 +99,10 @@ def user_add(
     found = (grant for each in role for grant in roles.find_grants(each, name, patterns[each]))
     grants = list(dict.fromkeys(found))
     changes: list[Change] = [AddUser(name), *(AddGrant(name, grant) for grant in grants)]
+    own = [tube for each in role if each not in roles.GLOBAL_ROLES for tube in patterns[each]]
+    others = {user.name: user.grants for user in request_users(cluster, "")} if own else {}
+    if not tubes:
+        roles.check_default_tubes(name, others)
     url = ""
     with ExitStack() as stack:
         if out is not None:
@@ -119,16 +123,11 @@ def user_add(
     for each in role:
         if settings := roles.describe_settings(each, name, patterns[each]):
             click.echo(f"\nThe application needs these settings:\n\n{indent(settings, '    ')}")
-    if own := [tube for each in role if each not in roles.GLOBAL_ROLES for tube in patterns[each]]:
-        _warn_of_overlaps(cluster, name, own)
-
-
-def _warn_of_overlaps(cluster: ClusterClient, name: str, tubes: list[str]) -> None:
-    for other in request_users(cluster, ""):
-        if other.name != name and (overlap := roles.find_overlap(tubes, other.grants)):
+    for other, other_grants in others.items():
+        if overlap := roles.find_overlap(own, other_grants):
             warn(
                 f"the tubes {overlap[0]!r} of user {name} overlap {overlap[1]!r} of user "
-                f"{other.name}. If they are separate applications, change their grants"
+                f"{other}. If they are separate applications, change their grants"
             )
 
 
@@ -150,7 +149,7 @@ def _describe_rights(grants: list[Grant]) -> Iterator[str]:
     help="Show the changes without applying them. Exit with status 2 if there are any.",
 )
 @force_option
-@admin_options()
+@cluster_options()
 def user_apply(file: str, prune: bool, dry_run: bool, force: bool, cluster: ClusterClient) -> None:
     """Add the users and grants in the YAML file FILE that the cluster lacks, and set their quotas.
 
@@ -168,6 +167,7 @@ def user_apply(file: str, prune: bool, dry_run: bool, force: bool, cluster: Clus
     existing = request_users(cluster, "")
     if not (existing or dry_run or (cluster.tls and cluster.tls.certificate)):
         raise CommandRefused("the cluster has no users: run `raftd init` first")
+    user_file.check_new_users(wanted, existing, prune)
     plan = user_file.plan_changes(wanted, existing, prune)
     for name, changes in plan.items():
         for start in range(0, 0 if dry_run else len(changes), MAX_CHANGES_PER_OPERATION):
@@ -195,7 +195,7 @@ def _describe_change(change: Change) -> str:
 @user.command("remove", short_help="Remove a user.")
 @click.argument("name")
 @force_option
-@admin_options()
+@cluster_options()
 def user_remove(name: str, force: bool, cluster: ClusterClient) -> None:
     """Remove the user NAME with their tokens and grants, and log out their connections."""
     change_access(cluster, RemoveUser(name), force=force)
@@ -212,7 +212,7 @@ def _warn_of_certificate(cluster: ClusterClient, name: str) -> None:
 
 @user.command("list", short_help="List the users.")
 @click.argument("name", required=False)
-@admin_options()
+@cluster_options()
 @json_rows("array")
 def user_list(name: str | None, cluster: ClusterClient, form: JsonFormat | None) -> None:
     """List all users, or the user NAME, with grants, credentials and quotas.
@@ -224,7 +224,7 @@ def user_list(name: str | None, cluster: ClusterClient, form: JsonFormat | None)
 
 
 @user.command("whoami", short_help="Show the current user.")
-@admin_options()
+@cluster_options()
 @json_rows("array")
 def whoami(cluster: ClusterClient, form: JsonFormat | None) -> None:
     """Show the current user's grants, credentials and quota."""
@@ -257,10 +257,10 @@ def _user_row(user: UserInfo, certificates: CertificatePaths) -> list[str]:
 def _user_fields(user: UserInfo) -> dict[str, object]:
     return {
         **asdict(user),
-        "grants": [with_aliases(asdict(grant), {"is_denied": "denied"}) for grant in user.grants],
+        "grants": [asdict(grant) for grant in user.grants],
         "tokens": [
             {
-                **asdict(token),
+                "name": token.name,
                 "age_s": token.age_ms / 1000,
                 "left_s": token.left_ms / 1000 if token.left_ms is not None else None,
             }
@@ -285,7 +285,7 @@ def _describe_grants(grants: list[Grant], is_denied: bool) -> str:
 )
 @click.option("--remove", is_flag=True, help="Remove the password.")
 @force_option
-@admin_options()
+@cluster_options()
 def user_passwd(
     name: str, password_file: str | None, remove: bool, force: bool, cluster: ClusterClient
 ) -> None:
@@ -340,7 +340,7 @@ def user_passwd(
     type=click.IntRange(0, 1 << 20),
     help="Maximum declared or paused tubes, or 0 for no limit.",
 )
-@admin_options()
+@cluster_options()
 def user_quota(name: str, cluster: ClusterClient, **limits: int | None) -> None:
     """Set the quota of the user NAME. Without options, show it.
 

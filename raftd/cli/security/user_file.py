@@ -8,9 +8,8 @@ from typing import NamedTuple
 import msgspec
 
 from raftd.cli.security import roles
-from raftd.errors import CommandRefused
-from raftd.jobs.auth.users import MAX_GRANTS_PER_USER
-from raftd.schema.users import (
+from raftd.common.errors import CommandRefused
+from raftd.protocol.schema.users import (
     ALL_TUBES,
     AddGrant,
     AddUser,
@@ -22,8 +21,9 @@ from raftd.schema.users import (
     Right,
     SetQuota,
 )
-from raftd.wire.client import UserInfo
-from raftd.wire.validation import find_access_problem
+from raftd.protocol.wire.client import UserInfo
+from raftd.protocol.wire.validation import find_access_problem
+from raftd.server.jobs.auth.users import MAX_GRANTS_PER_USER
 
 _Names = str | list[str]
 
@@ -48,6 +48,7 @@ class WantedUser(NamedTuple):
 
     grants: list[Grant]
     quota: Quota | None
+    has_default_tubes: bool = False
 
 
 def read_users(file: str) -> dict[str, WantedUser | None]:
@@ -90,8 +91,10 @@ def _to_user(name: str, document: _UserDocument) -> WantedUser:
         for right, patterns in rights.items():
             _check_choice("right", right, Right)
             grants += roles.combine([Right(right)], _to_list(patterns), is_denied)
+    is_application = not set(_to_list(document.role)) <= set(roles.GLOBAL_ROLES)
+    has_default_tubes = is_application and not document.tubes
     quota = Quota(**msgspec.structs.asdict(document.quota)) if document.quota else None
-    user = WantedUser(list(dict.fromkeys(grants)), quota)
+    user = WantedUser(list(dict.fromkeys(grants)), quota, has_default_tubes)
     if len(user.grants) > MAX_GRANTS_PER_USER:
         raise CommandRefused(f"has {len(user.grants)} grants: the limit is {MAX_GRANTS_PER_USER}")
     for change in _plan_user(name, user, None, False):
@@ -103,6 +106,18 @@ def _to_user(name: str, document: _UserDocument) -> WantedUser:
 def _check_choice(kind: str, value: str, choices: Iterable[str]) -> None:
     if value not in list(choices):
         raise CommandRefused(f"unknown {kind} {value!r}: must be one of {', '.join(choices)}")
+
+
+def check_new_users(
+    wanted: Mapping[str, WantedUser | None], existing: Iterable[UserInfo], prunes: bool
+) -> None:
+    """Raise CommandRefused if the default tubes of a new user overlap those of another."""
+    current = {user.name: user.grants for user in existing}
+    others = {name: grants for name, grants in current.items() if not (prunes or name in wanted)}
+    others |= {name: user.grants for name, user in wanted.items() if user is not None}
+    for name, user in wanted.items():
+        if user is not None and user.has_default_tubes and name not in current:
+            roles.check_default_tubes(name, others)
 
 
 def plan_changes(

@@ -12,12 +12,12 @@ from typing import BinaryIO, cast
 import click
 from click.core import ParameterSource
 
-from raftd.client.url import HostPort
-from raftd.client.url_parameters import without_secrets
 from raftd.common.addresses import parse_address
 from raftd.common.diagnostics import warn
+from raftd.common.errors import CommandRefused
 from raftd.common.textfile import UTF16_MARKS, read_all, read_lines
-from raftd.errors import CommandRefused
+from raftd.protocol.connection.url import HostPort
+from raftd.protocol.connection.url_parameters import without_secrets
 
 #: The function that implements a command.
 Callback = Callable[..., None]

@@ -17,23 +17,23 @@ from urllib.parse import urlencode
 import click
 
 from raftd.cli.support.argument_types import Callback, Decorator, parse_endpoint
-from raftd.client.admin_connection import AdminConnection, connect_to_any
-from raftd.client.credentials import CredentialFiles, parse_credentials
 from raftd.client.errors import NotFound, ResultGone
-from raftd.client.tls import TlsFiles, parse_tls_files
-from raftd.client.url import (
+from raftd.common.addresses import format_address
+from raftd.common.errors import CommandRefused, ConfigError, NodeUnreachable, RaftdError
+from raftd.common.number_options import Number
+from raftd.protocol.connection.admin import AdminConnection, connect_to_any
+from raftd.protocol.connection.credentials import CredentialFiles, parse_credentials
+from raftd.protocol.connection.tls import TlsFiles, parse_tls_files
+from raftd.protocol.connection.url import (
     DEFAULT_PORT,
     HostPort,
     parse_addresses,
     replace_default_hosts,
     url_or_default,
 )
-from raftd.client.url_parameters import SCHEME, SECURE_SCHEME, parse_parameters
-from raftd.common.addresses import format_address
-from raftd.common.number_options import Number
-from raftd.errors import CommandRefused, ConfigError, NodeUnreachable, RaftdError
+from raftd.protocol.connection.url_parameters import SCHEME, SECURE_SCHEME, parse_parameters
+from raftd.protocol.wire.client import Failed, Request
 from raftd.raft.admin_results import AdminOutcome
-from raftd.wire.client import Failed, Request
 
 if TYPE_CHECKING:
     from raftd.client.blocking import Client
@@ -90,7 +90,7 @@ class ClusterClient(ExitStack):
     @property
     def public_addresses(self) -> list[HostPort]:
         """The addresses for the URL of another client."""
-        from raftd.config import load
+        from raftd.server.config import load
 
         balancer = load(self.config).load_balancer if self.config is not None else None
         return parse_addresses(balancer) if balancer else self.addresses
@@ -168,17 +168,13 @@ def check_reply(reply: object, reply_type: type[_T]) -> _T:
     return reply
 
 
-def cluster_options(timeout_s: float | None = _TIMEOUT_S, *aliases: str) -> Decorator:
+def cluster_options(timeout_s: float | None = _TIMEOUT_S) -> Decorator:
     """Return a decorator that adds --url and --config, and passes the argument `cluster`.
 
-    It also adds --timeout, which defaults to `timeout_s`, unless `timeout_s` is None. `aliases` are
-    alternative names for --url.
+    It also adds --timeout, which defaults to `timeout_s`, unless `timeout_s` is None.
     """
     url_option = click.option(
         "--url",
-        "--endpoint",
-        *aliases,
-        "url",
         metavar="raftd://HOST:PORT,…",
         help="Client listeners of one or more nodes; raftds:// for TLS. HOST:PORT without a scheme "
         "replaces only the addresses in $RAFTD_URL.  [default: $RAFTD_URL, or "
@@ -214,17 +210,12 @@ def cluster_options(timeout_s: float | None = _TIMEOUT_S, *aliases: str) -> Deco
     return decorator
 
 
-def admin_options(timeout_s: float = _TIMEOUT_S) -> Decorator:
-    """Return `cluster_options` for administrative commands, which also accept --at for --url."""
-    return cluster_options(timeout_s, "--at")
-
-
 def find_listeners(config: str, name: Literal["client", "line"]) -> list[HostPort]:
     """Return the client or line listener addresses in the file `config`. Raises ConfigError.
 
     This machine's listeners come first, because `raftd init` requires a local connection.
     """
-    from raftd.config import is_this_machine, load
+    from raftd.server.config import is_this_machine, load
 
     nodes = sorted(load(config).nodes.values(), key=lambda node: not is_this_machine(node.host))
     found = [(node.host, port) for node in nodes if (port := getattr(node, name)) is not None]
@@ -245,7 +236,7 @@ def _read_url(path: str) -> str:
     The URL includes the certificate of a node whose key is readable on this machine, or else the
     credentials in $RAFTD_URL.
     """
-    from raftd.config import TlsMode, is_this_machine, load
+    from raftd.server.config import TlsMode, is_this_machine, load
 
     addresses = find_listeners(path, "client")
     config = load(path)

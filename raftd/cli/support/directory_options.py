@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 import click
 
 from raftd.cli.support.argument_types import Callback, combine_options
-from raftd.errors import ConfigError
+from raftd.common.errors import ConfigError
 
 if TYPE_CHECKING:
-    from raftd.storage.filesystem import FileSystem
+    from raftd.server.storage.filesystem import FileSystem
 
 #: The options that select a node's data directory, as in `raftd serve`.
 directory_options = combine_options(
@@ -43,9 +43,9 @@ def find_directory(config: str | None, node: str | None, data: str | None) -> st
 
     Without a configuration, `node` can be omitted if there is only one data directory.
     """
-    from raftd.backups.data_directory import list_nodes
-    from raftd.config import choose_node, load
-    from raftd.storage.slot_directories import SlotDirectories
+    from raftd.server.backups.data_directory import list_nodes
+    from raftd.server.config import choose_node, load
+    from raftd.server.storage.slot_directories import SlotDirectories
 
     if config is not None:
         loaded = load(config, data)
@@ -68,6 +68,6 @@ def find_directory(config: str | None, node: str | None, data: str | None) -> st
 
 def open_file_system() -> FileSystem:
     """Return a file system for reading the directory of a node that may be running."""
-    from raftd.storage.filesystem import PinningFileSystem  # cannot be imported on Windows
+    from raftd.server.storage.filesystem import PinningFileSystem  # cannot be imported on Windows
 
     return PinningFileSystem(".log", ".snap")

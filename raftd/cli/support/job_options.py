@@ -73,7 +73,7 @@ new_job_options = combine_options(
 key_option = click.option(
     "--key",
     help="Idempotency key: repeating the put with this key creates no jobs and prints the original "
-    "ids. A key lasts for an hour, or less if memory is short.",
+    "ids. A key lasts for an hour, and for at least five minutes if memory is short.",
 )
 
 

@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING, Any
 import click
 from msgspec.structs import asdict
 
-from raftd.cli.support.output import print_fields, printable_text, with_aliases
+from raftd.cli.support.output import print_fields, printable_text, rename_fields
 from raftd.cli.support.times import UNITS_S, format_log_time
+from raftd.common.limits import ENDLESS_PAUSE_MS, MIN_ENDLESS_PAUSE_MS
 from raftd.common.reporting import format_command
-from raftd.limits import ENDLESS_PAUSE_MS, MIN_ENDLESS_PAUSE_MS
 
 if TYPE_CHECKING:
     from raftd.client import Children, JobInfo, Stats
 
-#: JSON field aliases that match the `/v1` HTTP API.
-_ALIASES = {
+#: The names in JSON, which are those of the HTTP API, for the attributes of the Python client.
+_JSON_NAMES = {
     "age": "age_s",
     "delay": "delay_s",
     "ttr": "ttr_s",
@@ -33,6 +33,7 @@ _ALIASES = {
     "death_attempts": "attempts_at_death",
     "size": "size_bytes",
     "time_limit": "time_limit_s",
+    "ttl": "ttl_s",
     "running_for": "running_for_s",
 }
 #: The end of a sentence that starts with "job 7", by outcome.
@@ -61,9 +62,10 @@ _WAIT_REASONS = {
 
 def job_fields(job: JobInfo) -> dict[str, object]:
     """Return a job as JSON fields."""
-    attempts = [with_aliases(asdict(attempt), _ALIASES) for attempt in job.failed_attempts]
+    attempts = [rename_fields(asdict(attempt), _JSON_NAMES) for attempt in job.failed_attempts]
     fields = asdict(job) | {"failed_attempts": attempts}
     del fields["result"]  # no command that prints these fields requests it
+    del fields["traits"]  # only the workers of typed tasks read them
     for event in _EVENTS:
         del fields[f"{event}_time"]
         fields[f"{event}_at"] = getattr(job, f"{event}_at")
@@ -71,14 +73,14 @@ def job_fields(job: JobInfo) -> dict[str, object]:
 
 
 def to_json_fields(fields: dict[str, Any]) -> dict[str, Any]:
-    """Add aliases to the fields of a job. `encoding` indicates a body that needs base64."""
+    """Convert a job's attributes to JSON fields. `encoding` indicates a body in base64."""
     try:
         fields["body"] = fields["body"].decode()
     except UnicodeDecodeError:  # msgspec encodes bytes as base64
         fields["encoding"] = "base64"
     if fields.get("children") is not None:
         fields["children"] = asdict(fields["children"])
-    return with_aliases(fields, _ALIASES)
+    return rename_fields(fields, _JSON_NAMES)
 
 
 def print_attributes(job: JobInfo) -> None:
@@ -87,7 +89,7 @@ def print_attributes(job: JobInfo) -> None:
         _print_record(job)
         return
     fields = asdict(job)
-    for name in ("body", "traceback", "failed_attempts", "progress_text"):
+    for name in ("body", "traceback", "failed_attempts", "progress_text", "traits"):
         del fields[name]
     for name in ("outcome", "is_body_cut", "result", *(f"{event}_time" for event in _EVENTS)):
         del fields[name]
@@ -186,10 +188,10 @@ def format_pause(seconds: float) -> str:
 def tube_fields(stats: Stats) -> dict[str, Any]:
     """Return the statistics of a tube as JSON fields."""
     is_endless = math.isinf(stats.pause_left)
-    # JSON has no infinity, and scripts compare `pause_left` with 0.
+    # JSON has no infinity, and scripts compare `pause_left_s` with 0.
     pause = {"pause_left": ENDLESS_PAUSE_MS / 1000} if is_endless else {}
     fields = asdict(stats) | pause | {"is_pause_endless": is_endless}
-    return with_aliases(fields, {"tube": "name", **_ALIASES})
+    return rename_fields(fields, {"tube": "name", **_JSON_NAMES})
 
 
 def print_body(body: bytes) -> None:

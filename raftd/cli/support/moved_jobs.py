@@ -14,7 +14,7 @@ from raftd.cli.support.output import progress_bar
 from raftd.common.diagnostics import warn
 
 if TYPE_CHECKING:
-    from raftd.moving.tally import MoveTally
+    from raftd.cli.moving.tally import MoveTally
 
 #: Minimum time in seconds between the lines that replace a progress bar in a log.
 _LOG_INTERVAL_S = 5.0
@@ -26,7 +26,7 @@ def report_moved_jobs(verb: str, is_dry_run: bool, is_partial_kept: bool) -> Ite
 
     With `is_partial_kept`, the summary is also printed if the block fails after moving jobs.
     """
-    from raftd.moving.tally import MoveTally
+    from raftd.cli.moving.tally import MoveTally
 
     is_terminal, logged, logged_s = sys.stderr.isatty(), 0, time.monotonic()
 

@@ -12,8 +12,8 @@ from raftd.common.reporting import format_command
 from raftd.raft.messages import MemberAddress
 
 if TYPE_CHECKING:
-    from raftd.config import Config
-    from raftd.storage.snapshots import Meta
+    from raftd.server.config import Config
+    from raftd.server.storage.snapshots import Meta
 
 
 def member_address(config: Config, node: int) -> MemberAddress:

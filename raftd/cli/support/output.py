@@ -74,9 +74,9 @@ def stream_rows(rows: Iterable[object], form: JsonFormat) -> None:
         click.echo(b"]")
 
 
-def with_aliases(fields: Mapping[str, _T], aliases: Mapping[str, str]) -> dict[str, _T]:
-    """Return a copy of `fields` in which each field in `aliases` also appears under its alias."""
-    return {**fields, **{alias: fields[name] for name, alias in aliases.items() if name in fields}}
+def rename_fields(fields: Mapping[str, _T], names: Mapping[str, str]) -> dict[str, _T]:
+    """Return a copy of `fields` in which each key of `names` is replaced with its value."""
+    return {names.get(name, name): value for name, value in fields.items()}
 
 
 def format_size(count: float) -> str:

@@ -9,16 +9,17 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from operator import call
 from typing import NamedTuple
 
 from raftd.client import internal
 from raftd.client.brokers.policy_reader import find_unreadable, request_policy
-from raftd.client.core.reservations import Reservation
+from raftd.client.core.reservations import Reservation, describe_time_limit
 from raftd.client.drivers.base import Driver
 from raftd.common.reporting import format_command, printable
-from raftd.schema import operations
-from raftd.wire.policy_document import PolicyDocument
+from raftd.protocol.schema import operations
+from raftd.protocol.wire.policy_document import PolicyDocument
 
 #: Number of failed attempts of a job after which the log suggests a limit.
 _HINT_ATTEMPTS = 3
@@ -36,10 +37,12 @@ class Failure(NamedTuple):
     level: int = logging.ERROR
     #: Whether an error tracker has already reported the attempt.
     is_tracked: bool = False
+    #: Whether the worker itself limits the attempts.
+    has_limit: bool = False
 
-
-def is_last_attempt(number: int, policy: PolicyDocument | None) -> bool:
-    return policy is not None and policy.max_attempts is not None and number >= policy.max_attempts
+    @property
+    def suggests_limit(self) -> bool:
+        return self.number >= _HINT_ATTEMPTS and not self.has_limit
 
 
 class DeathLog:
@@ -67,11 +70,11 @@ class DeathLog:
         if reservation.cancelled or (operation is None and not reservation.timed_out):
             return  # the job is done or handed back, or the cluster removes it
         level = logging.WARNING if reservation.is_death_handled else logging.ERROR
-        describe = partial(
-            Failure, job.id, job.tube, job.failures + 1, level=level, is_tracked=is_tracked
-        )
+        has_limit = reservation.default_max_attempts is not None
+        describe = partial(Failure, job.id, job.tube, job.failures + 1, level=level)
+        describe = partial(describe, is_tracked=is_tracked, has_limit=has_limit)
         if reservation.timed_out:
-            self.add(describe(f"the time limit of {job.time_limit_ms / 1000:g} s was exceeded"))
+            self.add(describe(describe_time_limit(job)))
         elif isinstance(operation, operations.Fail):
             lacks_room = operation.lacks_room or reservation.lacks_room
             self.add(describe(operation.error, operation.traceback, lacks_room))
@@ -94,10 +97,10 @@ class DeathLog:
                 if tube in find_unreadable(self._client):
                     text = f"without the read right on tube {tube}, this log cannot show dead jobs"
                     self._hint_once(tube, text)
-            elif is_last_attempt(failure.number, policy):
+            elif failure.number >= (policy.max_attempts or inf):
                 self._log_death(failure, f"max_attempts is {policy.max_attempts}")
-            elif policy.max_attempts is None and failure.number >= _HINT_ATTEMPTS:
-                command = format_command("tube", "set", tube, "--update", "max_attempts=5")
+            elif policy.max_attempts is None and failure.suggests_limit:
+                command = format_command("tube", "set", tube, "max_attempts=5")
                 self._hint_once(
                     tube,
                     f"job {failure.id} has failed {failure.number} times, and tube {tube} does not "

@@ -11,7 +11,7 @@ from time import monotonic
 
 from raftd.client.brokers.policy_reader import request_policy
 from raftd.client.drivers.base import Driver
-from raftd.wire.policy_document import PolicyDocument
+from raftd.protocol.wire.policy_document import PolicyDocument
 
 log = logging.getLogger("raftd.client")
 

@@ -14,8 +14,6 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
-from msgspec.structs import replace
-
 from raftd.client import internal
 from raftd.client.brokers.support import celery_worker_created, celery_worker_started
 from raftd.client.calls import puts as put_calls
@@ -30,7 +28,6 @@ from raftd.client.errors import (
     NotFound,
     RaftdError,
 )
-from raftd.schema import operations
 
 if TYPE_CHECKING:
     from raftd.client import Client
@@ -140,13 +137,9 @@ async def persist_async(client: Driver, call: Callable[[], Awaitable[T]]) -> T:
                 await asyncio.sleep(find_delay_s(error))
 
 
-def build_put(tube: str, body: bytes, options: AllOptions, needs_headers: bool = True) -> Call[int]:
-    """Return the put of a message. Unless it `needs_headers`, an old cluster receives none."""
-    call = trace_put(put_calls.put_one(tube, body, options))
-    put = call.fallback or call.operation
-    if not needs_headers and isinstance(put, operations.Put) and put.headers:
-        return replace(call, fallback=replace(put, headers=()), is_checked=True)
-    return call
+def build_put(tube: str, body: bytes, options: AllOptions) -> Call[int]:
+    """Return the put of a message, with the context of the current trace."""
+    return trace_put(put_calls.put_one(tube, body, options))
 
 
 def publish(client: Client, build: Callable[[], Call[int]]) -> int | None:

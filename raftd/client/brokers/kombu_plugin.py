@@ -10,7 +10,7 @@ from __future__ import annotations
 from kombu.transport import TRANSPORT_ALIASES
 from kombu.utils import url as kombu_urls
 
-from raftd.client.url_parameters import SCHEME, SECURE_SCHEME, without_secrets
+from raftd.protocol.connection.url_parameters import SCHEME, SECURE_SCHEME, without_secrets
 
 #: The encoder, decoder and content type. Without an encoder or decoder, it is never used.
 SERIALIZER = (None, None, "application/x-raftd-unused")

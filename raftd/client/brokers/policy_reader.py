@@ -13,7 +13,7 @@ from raftd.client import internal
 from raftd.client.calls import tubes as tube_calls
 from raftd.client.drivers.base import Driver
 from raftd.client.errors import NotAuthorized, RaftdError
-from raftd.wire.policy_document import PolicyDocument, TubePolicy
+from raftd.protocol.wire.policy_document import PolicyDocument, TubePolicy
 
 if TYPE_CHECKING:
     from raftd.client import Client

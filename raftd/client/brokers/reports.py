@@ -2,8 +2,7 @@
 
 The frameworks acknowledge a task that has failed, and send a retry as a new message, so the cluster
 sees only deleted jobs. A report is therefore part of the delete. If a task is acknowledged before
-it ends, the delete announces a separate report. No worker waits for a reply to a report, and a
-cluster below feature level 9 counts each delete as a success.
+it ends, the delete announces a separate report. No worker waits for a reply to a report.
 """
 
 from __future__ import annotations
@@ -14,11 +13,11 @@ from raftd.client.calls.base import Call, T
 from raftd.client.core.pending_requests import ignore
 from raftd.client.drivers.base import Driver
 from raftd.client.drivers.handles import JobHandle
-from raftd.limits import MAX_TASK_NAME_LENGTH
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.schema.operations import AttemptReport as AttemptReport
-from raftd.schema.operations import ReportedOutcome as ReportedOutcome
+from raftd.common.limits import MAX_TASK_NAME_LENGTH
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.schema.operations import AttemptReport as AttemptReport
+from raftd.protocol.schema.operations import ReportedOutcome as ReportedOutcome
 
 #: The report for a task that is acknowledged before it has ended.
 STARTED = AttemptReport("started")

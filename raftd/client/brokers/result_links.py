@@ -9,8 +9,7 @@ keys, so its sender makes any further keys *aliases* of the first.
 A key that several jobs share, such as that of a chord's header, names only the last job that has
 stopped. If that job runs again, the reader follows the list of the key's members.
 
-Senders of version 0.4 store a link for every task. Links can be evicted, and no links are
-stored below feature level 10. Without a link, a reader only waits for the result.
+Links can be evicted. Without a link, a reader only waits for the result.
 """
 
 from __future__ import annotations
@@ -32,11 +31,11 @@ from raftd.client.calls.base import Call
 from raftd.client.core.pending_requests import ignore
 from raftd.client.drivers.base import Driver
 from raftd.client.results import JobInfo, JobResult
-from raftd.client.url import parse_addresses, url_or_default
-from raftd.limits import MAX_LINK_KEYS
-from raftd.schema.operations import LinkKeys
-from raftd.schema.tube_purposes import to_unique
-from raftd.wire.client import JobFound
+from raftd.common.limits import MAX_LINK_KEYS
+from raftd.protocol.connection.url import parse_addresses, url_or_default
+from raftd.protocol.schema.operations import LinkKeys
+from raftd.protocol.schema.tube_purposes import to_unique
+from raftd.protocol.wire.client import JobFound
 
 #: Seconds for which a list of keys is kept.
 _LINK_S = 86_400

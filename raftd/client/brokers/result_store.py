@@ -2,8 +2,7 @@
 
 Each value is stored as a *result record*, a job that never becomes ready. Its key is the job's
 unique key, and it expires with the job's time to live. A reader waits for a value, or for its next
-change, at its node, which needs no log entry. If the cluster's feature level is too low for that,
-the reader polls.
+change, at its node, which needs no log entry.
 
 The cluster evicts the oldest records when it needs their space. A wait for an evicted final value
 raises ResultGone. The members of a result set are instead dropped together, which leaves a
@@ -40,12 +39,16 @@ from raftd.client.calls.result_records import RecordOptions
 from raftd.client.core.pending_requests import Done
 from raftd.client.errors import CONNECTION_ERRORS, RaftdError, ResultGone
 from raftd.client.results import JobInfo
-from raftd.schema.levels import RECORD_SWAP_LEVEL
-from raftd.schema.replies import ResultRecordStored
-from raftd.schema.search import Search
-from raftd.schema.tube_purposes import describe_dropped_set, find_store, to_tombstone_key, to_unique
-from raftd.wire.client import JobFound, Waited
-from raftd.wire.client import JobInfo as JobMessage
+from raftd.protocol.schema.replies import ResultRecordStored
+from raftd.protocol.schema.search import Search
+from raftd.protocol.schema.tube_purposes import (
+    describe_dropped_set,
+    find_store,
+    to_tombstone_key,
+    to_unique,
+)
+from raftd.protocol.wire.client import JobFound, Waited
+from raftd.protocol.wire.client import JobInfo as JobMessage
 
 if TYPE_CHECKING:
     from raftd.client import AsyncClient, Client
@@ -59,9 +62,6 @@ _SEARCHED_KEYS = 500
 #: A periodic check can read each member of a large chord, which would keep the cluster busy. The
 #: pause after a check is therefore a multiple of its duration, up to a limit for outages.
 _PAUSE_FACTOR, _MAX_PAUSE_S = 4, 5.0
-
-#: The largest value that is expected to reach a node in the same read as the preceding request.
-_MAX_SMALL_BYTES = 4 << 10
 
 #: The replacement for a tombstone that has itself been evicted.
 EVICTED_TOMBSTONE = ""
@@ -94,25 +94,13 @@ def _setting(
         tube, to_unique(key), value, ttl, if_absent=if_absent, **options
     )
     (reply,) = yield from require(call)
-    if isinstance(reply, ResultRecordStored):
-        return reply.is_new
-    # Below feature level 10, the writer removes what released readers and senders have stored.
-    if not options.get("set_name"):
-        kinds = ("signal", "link") if options.get("is_final", True) else ("signal",)
-        yield from _removing(tube, *(to_unique(key, kind) for kind in kinds))
-    return not reply.is_repeat
+    return reply.is_new if isinstance(reply, ResultRecordStored) else not reply.is_repeat
 
 
 def _removing(tube: str, *uniques: str) -> Steps[None]:
     jobs = yield from require(*(job_calls.peek_unique(tube, unique) for unique in uniques))
     if ids := [job.id for job in jobs if job is not None]:
         yield from require(*job_calls.delete_many(ids))
-
-
-def _trying_to_delete(ids: list[int]) -> Steps[bool]:
-    """Delete jobs, and return whether the cluster has accepted the request."""
-    results = yield job_calls.delete_many(ids)
-    return not any(isinstance(result, RaftdError) for result in results)
 
 
 def _get_value(job: JobInfo | JobMessage) -> bytes:
@@ -198,32 +186,14 @@ class ResultStore:
         """Store a value unless the key has one that must stay. Return whether it was stored.
 
         This is a compare-and-set, because each write gives the key a new id.
-
-        Below `RECORD_SWAP_LEVEL`, it takes two requests. After another write, deleting the id that
-        was read has no effect, and neither has adding a value. A large value would reach the log
-        later than the delete, and readers would find no value, so it overwrites the key instead.
         """
-        can_swap, tried_id = internal.find_level(self._client) >= RECORD_SWAP_LEVEL, 0
         while True:
             old = self._call(job_calls.peek_unique(self._tube, to_unique(key)))
             if old is not None and not old.is_damaged and must_stay(old.body):
                 return False
-            # If the cluster's level is still below its node's, a swap fails without another write.
-            if old is None or (can_swap and old.id != tried_id):
-                options["replaces_id"] = tried_id = old.id if old else 0
-                if self.add(key, value, ttl, **options):
-                    return True
-                continue
-            options["replaces_id"] = 0
-            if len(value) <= _MAX_SMALL_BYTES:
-                adding = self.adding(key, value, ttl, **options)
-                may_delete, is_added = self.run(_trying_to_delete([old.id]), adding)
-                if is_added:
-                    return True
-                if may_delete:  # a user without `manage` can only overwrite the value
-                    continue
-            self.set(key, value, ttl, **options)
-            return True
+            options["replaces_id"] = old.id if old else 0
+            if self.add(key, value, ttl, **options):
+                return True
 
     def get(self, key: str, *, raise_if_evicted: bool = False) -> bytes | None:
         return self._call(_read(self._tube, key, raise_if_evicted))
@@ -465,4 +435,4 @@ class AsyncResultStore:
             with suppress(RaftdError):
                 if await internal.call_async(self._client, call):
                     return
-            await asyncio.sleep(_POLL_S)  # an old cluster rejects the wait
+            await asyncio.sleep(_POLL_S)

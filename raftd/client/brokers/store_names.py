@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from raftd.limits import MAX_SET_NAME_LENGTH
-from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX, find_tube_of_key, to_digest
-from raftd.wire.tube_names import is_tube_name
+from raftd.common.limits import MAX_SET_NAME_LENGTH
+from raftd.protocol.schema.tube_purposes import RESULT_TUBE_PREFIX, find_tube_of_key, to_digest
+from raftd.protocol.wire.tube_names import is_tube_name
 
 
 def to_tube(name: str) -> str:

@@ -10,7 +10,7 @@ from weakref import WeakSet
 from raftd.client.blocking import Client
 from raftd.client.calls import arguments
 from raftd.client.calls.puts import PRIORITY
-from raftd.limits import MAX_COPIED_BYTES, MAX_CREDIT
+from raftd.common.limits import MAX_COPIED_BYTES, MAX_CREDIT
 
 #: Maximum prefetch count and concurrency of a consumer.
 MAX_PREFETCH = MAX_CREDIT

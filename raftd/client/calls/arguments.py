@@ -6,13 +6,12 @@ Refused with a message that names the argument.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import timedelta
-from functools import wraps
 from numbers import Number, Real
 from operator import index
 from traceback import format_exception, format_tb
-from typing import Any, NoReturn, TypeVar, cast
+from typing import Any, NoReturn, Self, TypeVar, cast
 from uuid import UUID
 
 import msgspec
@@ -21,10 +20,15 @@ from raftd.client.errors import Refused, describe_error
 from raftd.client.results import JobInfo
 from raftd.client.retry import Duration
 from raftd.common.json_values import encode_json
-from raftd.limits import MAX_CREDIT, MAX_ERROR_LENGTH, MAX_PROGRESS_LENGTH, MAX_TRACEBACK_LENGTH
-from raftd.schema import operations
-from raftd.wire.tube_names import is_tube_name
-from raftd.wire.validation import INVALID_TUBE
+from raftd.common.limits import (
+    MAX_CREDIT,
+    MAX_ERROR_LENGTH,
+    MAX_PROGRESS_LENGTH,
+    MAX_TRACEBACK_LENGTH,
+)
+from raftd.protocol.schema import operations
+from raftd.protocol.wire.tube_names import is_tube_name
+from raftd.protocol.wire.validation import INVALID_TUBE
 
 Body = bytes | str
 #: An idempotency key or a unique key.
@@ -35,29 +39,6 @@ _MAX_DIGITS = 20
 _NUMBERS = (int, float)
 _BINARY = (bytes, bytearray, memoryview)
 _V = TypeVar("_V")
-Method = TypeVar("Method", bound=Callable[..., object])
-
-
-def accepts_job(method: Method) -> Method:
-    """Accept `job` as a legacy alias for a method's `id` parameter."""
-
-    @wraps(method)
-    def call(*arguments: object, job: int | None = None, **named: object) -> object:
-        return method(*arguments, **named if job is None else {**named, "id": job})
-
-    return cast(Method, call)
-
-
-def accepts_which(method: Method) -> Method:
-    """Accept `which` as a legacy alias for a method's `selection` parameter."""
-
-    @wraps(method)
-    def call(
-        *arguments: object, which: operations.Selection | None = None, **named: object
-    ) -> object:
-        return method(*arguments, **named if which is None else {**named, "selection": which})
-
-    return cast(Method, call)
 
 
 def text(name: str, value: str) -> str:
@@ -226,6 +207,25 @@ def tubes(names: Iterable[str | Iterable[str]]) -> list[str]:
     return found
 
 
+class TaskBody(bytes):
+    """The body of a call of a task, from `Task.encode`. Each put also sends its `traits`.
+
+    An outbox stores both, and later puts `TaskBody(body, traits)`.
+    """
+
+    #: What JSON omits: the fields of models that are set, and the zones of times. It can be empty.
+    traits: bytes
+
+    def __new__(cls, body: bytes, traits: bytes = b"") -> Self:
+        self = super().__new__(cls, body)
+        self.traits = bytes(traits)
+        return self
+
+
+def traits(value: object) -> bytes:
+    return value.traits if type(value) is TaskBody else b""
+
+
 def body(name: str, value: Body | None, json: object = msgspec.UNSET) -> bytes:
     """Return the body of a job as bytes: either `value`, or `json` serialized as JSON."""
     if json is not msgspec.UNSET:
@@ -236,7 +236,7 @@ def body(name: str, value: Body | None, json: object = msgspec.UNSET) -> bytes:
         except (TypeError, ValueError, OverflowError, RecursionError) as problem:
             raise Refused(f"cannot encode the json argument: {problem}") from None
     if isinstance(value, _BINARY):
-        return bytes(value)
+        return value if type(value) is TaskBody and value.traits else bytes(value)
     if not isinstance(value, str):
         raise Refused(f"{name} must be bytes or str, not {type(value).__name__}")
     return text(name, value).encode()
@@ -249,7 +249,7 @@ def optional_body(value: Body | None, json: object) -> bytes:
 
 def result(value: Body, json: object) -> bytes:
     """Return the result of a job as bytes. See `body`."""
-    return body("result", value if json is msgspec.UNSET else value or None, json)
+    return bytes(body("result", value if json is msgspec.UNSET else value or None, json))
 
 
 def bodies(values: Iterable[Body] | None, json: Iterable[object] | None) -> Iterator[bytes]:

@@ -25,7 +25,7 @@ from raftd.client.errors import (
     describe_error,
 )
 from raftd.client.retry import Retry
-from raftd.schema import operations
+from raftd.protocol.schema import operations
 
 #: Seconds that a task waits for space or quota if it can run again instead. The wait is limited
 #: because the jobs of waiting tasks count toward the limits, and their workers run no other jobs.

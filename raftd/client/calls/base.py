@@ -14,11 +14,11 @@ import msgspec
 from raftd.client.core.pending_requests import ignore
 from raftd.client.core.reservations import Reservation
 from raftd.client.errors import ALLOWANCE_USED_UP, DiskFull, MemoryFull, Refused, TooLarge, TubeFull
-from raftd.errors import RaftdError
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.wire import client as w
-from raftd.wire.validation import find_problem
+from raftd.common.errors import RaftdError
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.wire import client as w
+from raftd.protocol.wire.validation import find_problem
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -56,8 +56,6 @@ class Call(msgspec.Struct, Generic[T_co], frozen=True):
     reservation: Reservation | None = None
     #: Whether the call returns immediately and reports its result to `Reservation.on_finished`.
     is_background: bool = False
-    #: The operation to send instead if the cluster's feature level is too low for `operation`.
-    fallback: operations.Operation | None = None
     #: Whether the operation is known to be valid, because it comes from another call.
     is_checked: bool = False
     #: See `OperationRequest.run_at_ms`. It is set only if the node may compute a fingerprint.
@@ -101,7 +99,7 @@ def _explain_no_space(operation: object, reply: r.OutOfMemory) -> Refused:
     kind, cause = TubeFull, _UNKNOWN_SHORTAGE
     if isinstance(reply, w.NoSpace):
         kind, cause = DiskFull if reply.resource == "disk" else MemoryFull, reply.text
-        if reply.resource == "gateway":
+        if reply.resource in ("gateway", "keys"):
             return kind(f"cannot put jobs: {cause}")
     used_up = f"{ALLOWANCE_USED_UP}: {cause}"
     match operation:

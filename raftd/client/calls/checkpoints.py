@@ -11,11 +11,11 @@ from raftd.client.calls.workflows import Successor, to_puts
 from raftd.client.errors import NotFound, TooLarge, TubeFull
 from raftd.client.results import CheckpointInfo
 from raftd.client.verdicts import Suspended
-from raftd.limits import ENDLESS_PAUSE_MS, MAX_JOURNAL_BYTES
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.schema.replies import Checkpointed as Checkpointed
-from raftd.wire import client as w
+from raftd.common.limits import ENDLESS_PAUSE_MS, MAX_JOURNAL_BYTES
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.schema.replies import Checkpointed as Checkpointed
+from raftd.protocol.wire import client as w
 
 _TOO_LARGE = (
     "is too large for max_job_size, or the job's checkpoints have reached their limit of "

@@ -15,8 +15,8 @@ from raftd.client.calls.base import Call, T
 from raftd.client.calls.put_options import KeyedOptions, check_options
 from raftd.client.calls.tracing import trace_put
 from raftd.client.core.pending_requests import Done
-from raftd.errors import RaftdError
-from raftd.limits import MAX_JOBS_PER_PUT
+from raftd.common.errors import RaftdError
+from raftd.common.limits import MAX_JOBS_PER_PUT
 
 #: A batch ends when its bodies have this size in total.
 _BATCH_BYTES = 1 << 20
@@ -85,10 +85,11 @@ def _split(bodies: Iterable[bytes]) -> Iterator[list[bytes]]:
     batch: list[bytes] = []
     size_bytes = 0
     for body in bodies:
-        if batch and (len(batch) == MAX_JOBS_PER_PUT or size_bytes + len(body) > _BATCH_BYTES):
+        job_bytes = len(body) + len(arguments.traits(body))
+        if batch and (len(batch) == MAX_JOBS_PER_PUT or size_bytes + job_bytes > _BATCH_BYTES):
             yield batch
             batch, size_bytes = [], 0
         batch.append(body)
-        size_bytes += len(body)
+        size_bytes += job_bytes
     if batch:
         yield batch

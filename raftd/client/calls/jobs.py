@@ -15,19 +15,19 @@ from raftd.client.calls.base import AwaitedJob, Call, Page, T, check
 from raftd.client.core.pending_requests import FLUSH, ignore
 from raftd.client.core.reservations import Reservation
 from raftd.client.errors import NotFound, Refused, StaleToken
-from raftd.client.results import FailedAttempt, JobInfo, JobResult
+from raftd.client.results import FailedAttempt, JobInfo, JobResult, MissingResult, result_gone
 from raftd.client.retry import Duration
-from raftd.limits import (
+from raftd.common.limits import (
     MAX_DELIVERED_BYTES,
     MAX_FOUND_JOBS,
     MAX_JOBS_PER_OPERATION,
     MAX_JOBS_PER_RESERVE,
 )
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.schema.search import Search, SearchOutcome, SearchState
-from raftd.wire import client as w
-from raftd.wire.validation import find_search_problem
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.schema.search import Search, SearchOutcome, SearchState
+from raftd.protocol.wire import client as w
+from raftd.protocol.wire.validation import find_search_problem
 
 #: Maximum number of jobs per `reserve_many` call. The call is split into several requests, because
 #: a single large command would delay other clients.
@@ -233,7 +233,13 @@ def peek_next(tube: str, state: str) -> Call[JobInfo | None]:
 
 def result(job: int) -> Call[JobResult | None]:
     job = check_id(job)
-    return Call(lambda id: w.ResultRequest(id, job), w.ResultFound, _to_result)
+
+    def convert(reply: w.ResultFound) -> JobResult | None:
+        if reply.error:
+            raise result_gone(job, reply.error)
+        return None if reply.job is None else convert_result(reply.job)
+
+    return Call(lambda id: w.ResultRequest(id, job), w.ResultFound, convert)
 
 
 def wait(job: int, timeout: Duration | None) -> Call[JobResult]:
@@ -244,6 +250,8 @@ def wait(job: int, timeout: Duration | None) -> Call[JobResult]:
         assert reply.outcome != "pending"  # the core repeats the request
         if reply.outcome == "unknown":
             raise NotFound(f"job {job} does not exist, has ended too long ago, or may not be read")
+        if loss := reply.result_loss:
+            return MissingResult(job, reply.tube, reply.attempts, 0.0, b"", "done", loss)
         body = reply.result or b""
         return JobResult(job, reply.tube, reply.attempts, 0.0, body, reply.outcome, reply.error)
 
@@ -317,18 +325,15 @@ def _convert_job(job: w.JobInfo) -> JobInfo:
     }
     return msgspec.structs.replace(
         JobInfo(**fields),
-        size=job.size_bytes or len(job.body),  # older nodes do not report the size
+        size=job.size_bytes,
         headers=dict(job.headers),
         time_limit=job.time_limit_ms / 1000 or None,
+        ttl=None if job.ttl_ms is None else job.ttl_ms / 1000,
         failed_attempts=tuple(
             FailedAttempt(attempt.ago_ms / 1000, attempt.worker, attempt.error)
             for attempt in job.failed_attempts
         ),
     )
-
-
-def _to_result(reply: w.ResultFound) -> JobResult | None:
-    return None if reply.job is None else convert_result(reply.job)
 
 
 def convert_result(job: w.FinishedInfo) -> JobResult:

@@ -9,11 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from inspect import Parameter, signature
-from typing import Any, Literal, TypedDict, cast
+from typing import Any, Literal, TypedDict, TypeVar, cast
 
-from raftd.client.calls.arguments import Key, Method
+from raftd.client.calls.arguments import Key
 from raftd.client.retry import Duration
-from raftd.schema.operations import LinkKeys
+from raftd.protocol.schema.operations import LinkKeys
+
+Method = TypeVar("Method", bound=Callable[..., object])
 
 Until = Literal["deleted", "reserved"]
 
@@ -58,13 +60,23 @@ class PutOptions(KeyedOptions, total=False):
     parent: int
 
 
-class UniqueOptions(KeyedOptions, total=False):
-    """The options of a job with a unique key."""
-
+class _KeyLifetime(TypedDict, total=False):
     #: When the unique key is released: when its job is deleted or dead, or is first reserved.
     until: Until
     #: The maximum time for which the unique key blocks other jobs.
     unique_for: Duration | None
+
+
+class SuccessorOptions(JobOptions, _KeyLifetime, total=False):
+    """The options of a successor."""
+
+    #: A unique key that is free, or that the successor takes over from the deleted job.
+    unique: Key
+
+
+class UniqueOptions(KeyedOptions, _KeyLifetime, total=False):
+    """The options of a job with a unique key."""
+
     #: Whether a waiting job with the unique key receives the body and the options of this put.
     replace: bool
     #: With `replace`, the maximum delay since the first put.
@@ -76,7 +88,6 @@ class AllOptions(PutOptions, UniqueOptions, total=False):
 
     unique: Key
     open_ms: int
-    is_pinned: bool
     is_retry: bool
     link_keys: LinkKeys | None
 

@@ -1,7 +1,7 @@
 """Calls that put jobs. Times are in seconds.
 
 `to_put` converts the options (`put_options.py`) to an operation, which travels through the log to
-`raftd/jobs/placement.py`.
+`raftd/server/jobs/placement.py`.
 """
 
 from __future__ import annotations
@@ -27,16 +27,17 @@ from raftd.client.calls.put_options import AllOptions
 from raftd.client.errors import KeyReused, NotFound, Refused, TubeFull
 from raftd.client.results import UniquePutResult
 from raftd.client.retry import Duration
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.wire.fingerprints import compute_fingerprint
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.wire.fingerprints import compute_fingerprint
 
 PRIORITY = 65_536
 TTR_MS = 60_000
 
 #: For the puts of a broker, whether they are follow-ups; otherwise None. The cluster accepts
 #: follow-ups at its limits. Those of a broker may also exceed the size limits of a tube: a handler
-#: can react to a full tube, but a task's retry or next step is sent by its framework.
+#: can react to a full tube, but a task's retry or next step is sent by its framework. A broker
+#: generates its own idempotency keys, and needs them only for its retries.
 is_broker_follow_up: ContextVar[bool | None] = ContextVar("raftd_broker_follow_up", default=None)
 
 
@@ -52,9 +53,12 @@ def to_put(tube: str, bodies: list[bytes], options: AllOptions) -> operations.Pu
     ttr_ms = TTR_MS if ttr is None else milliseconds("ttr", ttr)
     delay_ms = milliseconds("delay", delay if run_at is None else _delay_until(run_at, delay))
     attempt, is_follow_up = current_attempt.get(), is_broker_follow_up.get()
-    may_overfill = bool(is_follow_up)
+    is_from_broker, may_overfill = is_follow_up is not None, bool(is_follow_up)
     if is_follow_up is None and attempt is not None:
         is_follow_up = True  # with None, a put is a follow-up if its session has a reservation
+    traits: tuple[bytes, ...] = ()
+    if arguments.TaskBody in map(type, bodies):
+        traits, bodies = tuple(map(arguments.traits, bodies)), list(map(bytes, bodies))
     operation = operations.Put(
         tube,
         [operations.NewJob(pri, delay_ms, ttr_ms, body) for body in bodies],
@@ -71,11 +75,12 @@ def to_put(tube: str, bodies: list[bytes], options: AllOptions) -> operations.Pu
         parent=whole_number("parent", parent) if parent != 0 else 0,
         open_ms=options.get("open_ms", 0),
         is_follow_up=is_follow_up,
-        is_pinned=options.get("is_pinned"),
         may_overfill=may_overfill,
         is_retry=options.get("is_retry", False),
         link_keys=options.get("link_keys"),
         running_job=attempt.job_id if attempt else 0,
+        traits=traits if any(traits) else (),
+        is_key_chosen=bool(key) and not is_from_broker,
     )
     if key:
         run_at_s = None if run_at is None else run_at.timestamp()

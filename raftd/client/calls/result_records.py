@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from typing import TypedDict
 
-from raftd.client.calls import puts
+from raftd.client.calls import arguments
 from raftd.client.calls.base import AwaitedJob, Call
-from raftd.client.calls.put_options import AllOptions
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.schema.tube_purposes import RECORD_DELAY_S
-from raftd.wire import client as w
+from raftd.client.errors import TubeFull
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.wire import client as w
 
 #: Seconds after which a reader reads a record again. Shortly after an upgrade, a record can still
 #: be an ordinary job, whose changes end no wait.
@@ -36,28 +35,22 @@ def store_result_record(
     set_name: str = "",
     replaces_id: int = 0,
 ) -> Call[r.ResultRecordStored | r.InsertedMany]:
-    """Store a record. Below feature level 10, a put stores it, and the reply is that of the put."""
-    is_pinned = not is_final or set_name != ""
-    options = AllOptions(
-        delay=RECORD_DELAY_S, ttl=ttl, unique=key, replace=not if_absent, is_pinned=is_pinned
-    )
-    call = puts.put(tube, [body], options)
-    put = call.operation
-    assert isinstance(put, operations.Put)
+    """Store a record. If an ordinary job has the key, the reply is that of a put."""
+    tube, key = arguments.text("tube", tube), arguments.key("unique", key)
+    ttl_ms = arguments.positive_milliseconds("ttl", ttl)
     record = operations.StoreResultRecord(
-        tube, key, body, put.ttl_ms, if_absent, not is_pinned, set_name, replaces_id
+        tube, key, body, ttl_ms, if_absent, is_final and not set_name, set_name, replaces_id
     )
-    return Call(
-        record,
-        (r.ResultRecordStored, r.InsertedMany),
-        lambda reply: reply,
-        call.reject,
-        fallback=put,
-    )
+
+    def reject(reply: object) -> None:
+        if isinstance(reply, r.TubeFull):
+            raise TubeFull(f"tube {tube!r} is full (policy limit reached); nothing was stored")
+
+    return Call(record, (r.ResultRecordStored, r.InsertedMany), lambda reply: reply, reject)
 
 
 def wait_for_record(tube: str, key: str, after: int = 0) -> Call[bool]:
-    """Wait until a record exists whose id is not `after`. Below level 10, `after` is ignored.
+    """Wait until a record exists whose id is not `after`.
 
     The result is False if the wait has ended without a record.
     """

@@ -7,12 +7,13 @@ user's own grants, so they reveal nothing about other users.
 
 from __future__ import annotations
 
+from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from raftd.client.calls.base import Call
 from raftd.common.reporting import format_command
-from raftd.schema.users import Right
-from raftd.wire import client as w
+from raftd.protocol.schema.users import Right
+from raftd.protocol.wire import client as w
 
 
 class ReadRights(NamedTuple):
@@ -22,6 +23,10 @@ class ReadRights(NamedTuple):
     user: str = ""
     granted: tuple[str, ...] = ("*",)
     denied: tuple[str, ...] = ()
+
+    def allows(self, tube: str) -> bool:
+        is_granted = any(fnmatchcase(tube, pattern) for pattern in self.granted)
+        return is_granted and not any(fnmatchcase(tube, pattern) for pattern in self.denied)
 
     def find_gap(self, prefix: str = "") -> str:
         """Explain why tubes that start with `prefix` can be hidden, or return "" if none can.

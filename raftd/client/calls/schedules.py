@@ -6,22 +6,26 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from functools import partial
 
+from msgspec.structs import replace
+
 from raftd.client.calls.arguments import text, whole_number_or_none, with_seconds
 from raftd.client.calls.base import Call, Page, check
 from raftd.client.core.pending_requests import ignore
 from raftd.client.errors import NotFound, Refused, TubeFull, version_conflict
 from raftd.client.results import ScheduleInfo
-from raftd.limits import MAX_OLD_SCHEDULES, MAX_SCHEDULES
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.schema.levels import CAUSES_LEVEL
-from raftd.wire import client as w
-from raftd.wire.schedule_document import ScheduleDocument, to_plan
-from raftd.wire.schedule_document import parse_document as parse_schedule
+from raftd.common.limits import MAX_SCHEDULES
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.wire import client as w
+from raftd.protocol.wire.schedule_document import ScheduleDocument, to_plan
+from raftd.protocol.wire.schedule_document import parse_document as parse_schedule
 
 
 def set_schedule(
-    name: str, schedule: ScheduleDocument | Mapping[str, object] | None, version: int | None
+    name: str,
+    schedule: ScheduleDocument | Mapping[str, object] | None,
+    version: int | None,
+    declared: tuple[operations.ScheduleOption, ...] = (),
 ) -> Call[int]:
     """Create, replace or remove a schedule, and return the new version. Raises Conflict."""
     name, version = text("name", name), whole_number_or_none("version", version)
@@ -30,7 +34,7 @@ def set_schedule(
         plan = to_plan(parse_schedule(schedule)) if schedule is not None else None
     except ValueError as error:
         raise Refused(f"invalid schedule {name!r}: {error}") from None
-    operation = operations.SetSchedule(name, plan, version)
+    operation = operations.SetSchedule(name, plan and replace(plan, declared=declared), version)
     return Call(operation, r.ScheduleSet, lambda reply: reply.version, partial(_reject, name))
 
 
@@ -51,15 +55,9 @@ def _reject(name: str, reply: object) -> None:
         case r.ScheduleRefused(reason="conflict", version=version):
             raise version_conflict(f"schedule {name!r}", version)
         case r.ScheduleRefused():
-            raise Refused(
-                f"cannot create schedule {name!r}: limit of {MAX_SCHEDULES:,} reached "
-                f"({MAX_OLD_SCHEDULES:,} if the cluster has older nodes)"
-            )
+            raise Refused(f"cannot create schedule {name!r}: limit of {MAX_SCHEDULES:,} reached")
         case r.TubeFull():
-            raise TubeFull(
-                f"no job was put: the tube of schedule {name!r} is full, or a cluster below "
-                f"feature level {CAUSES_LEVEL} is low on memory or disk space"
-            )
+            raise TubeFull(f"no job was put: the tube of schedule {name!r} is full")
 
 
 def schedules(name: str, after: str) -> Call[Page[ScheduleInfo, str]]:

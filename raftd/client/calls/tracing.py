@@ -20,9 +20,9 @@ from raftd.client.calls.base import Call, T
 from raftd.client.errors import describe_error
 from raftd.client.results import JobView
 from raftd.client.verdicts import Snooze
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.wire.validation import find_problem
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.wire.validation import find_problem
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span, Tracer
@@ -145,9 +145,7 @@ def trace_put(call: Call[T]) -> Call[T]:
     propagate.inject(context, trace.set_span_in_context(span))
     fields = asdict(call)
     if isinstance(operation, operations.Put):
-        # A fallback could be overtaken by later puts, and a cluster with groups never needs it.
-        fallback = None if operation.group else operation
-        fields.update(operation=_add_headers(operation, context), fallback=fallback)
+        fields.update(operation=_add_headers(operation, context))
     elif isinstance(operation, operations.Checkpoint):
         fields.update(operation=replace(operation, child=_add_headers(puts[0], context)))
     else:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from functools import partial
 from math import inf
@@ -15,24 +15,26 @@ from raftd.client.core.pending_requests import ignore
 from raftd.client.errors import NotFound, Refused, version_conflict
 from raftd.client.results import ErrorStats, JobInfo, Stats, Step
 from raftd.client.retry import Duration
-from raftd.limits import (
+from raftd.common.limits import (
     ENDLESS_PAUSE_MS,
     MAX_POLICIES,
     MAX_REPLAY_JOBS,
     MAX_TUBES_PER_REQUEST,
     MIN_ENDLESS_PAUSE_MS,
 )
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.schema.figures import Figures
-from raftd.schema.policy import MAX_DEAD_LETTER_CHAIN, PolicyChange
-from raftd.wire import client as w
-from raftd.wire.policy_document import (
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.schema.figures import Figures
+from raftd.protocol.schema.policy import MAX_DEAD_LETTER_CHAIN, PolicyChange
+from raftd.protocol.wire import client as w
+from raftd.protocol.wire import declarations
+from raftd.protocol.wire.policy_document import (
+    DeclaredPolicy,
     PolicyDocument,
     TubePolicy,
     parse_document,
-    to_document,
     to_policy,
+    to_tube_policy,
 )
 
 Policies = Mapping[str, PolicyDocument | Mapping[str, object] | None]
@@ -141,7 +143,9 @@ def _to_stats(tube: w.TubeInfo) -> Stats:
 # -- policies -----------------------------------------------------------------------------------
 
 
-def set_policies(policies: Policies, versions: Mapping[str, int]) -> Call[int]:
+def set_policies(
+    policies: Policies, versions: Mapping[str, int], is_override: bool = False
+) -> Call[int]:
     """Set the policies of several tubes atomically and return the new version.
 
     None removes a policy. `versions` contains the expected versions of current policies, or 0 for
@@ -155,8 +159,12 @@ def set_policies(policies: Policies, versions: Mapping[str, int]) -> Call[int]:
             new = to_policy(parse_document(policy)) if policy is not None else None
         except ValueError as error:
             raise Refused(f"invalid policy for tube {tube!r}: {error}") from None
-        changes.append(PolicyChange(tube, new, whole_number_or_none("version", versions.get(tube))))
+        version = whole_number_or_none("version", versions.get(tube))
+        changes.append(PolicyChange(tube, new, version, is_override=is_override))
+    return change_policies(changes)
 
+
+def change_policies(changes: list[PolicyChange]) -> Call[int]:
     def reject(reply: object) -> None:
         match reply:
             case r.PolicyRefused(reason="conflict", tube=tube, version=version):
@@ -170,6 +178,16 @@ def set_policies(policies: Policies, versions: Mapping[str, int]) -> Call[int]:
                 raise Refused(f"cannot create policy: limit of {MAX_POLICIES:,} reached")
 
     return Call(operations.SetPolicies(changes), r.PoliciesSet, lambda reply: reply.version, reject)
+
+
+def declare_first_policy(
+    tube: str, declared: DeclaredPolicy, on_answered: Callable[[], None]
+) -> Call[None]:
+    """Store a task's declaration. Also succeed if the tube has a policy, or the user no right."""
+    change = declarations.declare(tube, declared, current=None)
+    assert change is not None
+    answers = r.PoliciesSet, r.PolicyRefused, Refused
+    return Call(operations.SetPolicies([change]), answers, lambda reply: on_answered())
 
 
 def policy(tube: str) -> Call[TubePolicy | None]:
@@ -190,9 +208,8 @@ def policies(after: str) -> Call[Page[TubePolicy, str]]:
 
 
 def _to_policies(reply: w.PoliciesFound) -> list[TubePolicy]:
-    return [
-        TubePolicy(tube, version, to_document(policy)) for tube, version, policy in reply.policies
-    ]
+    declared = dict(reply.declarations)
+    return [to_tube_policy(*row, declared.get(row[0])) for row in reply.policies]
 
 
 # -- incremental operations ---------------------------------------------------------------------

@@ -1,12 +1,12 @@
-"""Calls that list workers and end their sessions. Only `raftd workers` uses them."""
+"""Calls that list workers and end their sessions. They are not part of the API."""
 
 from __future__ import annotations
 
 from raftd.client.calls.base import Call
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.schema.worker_ids import WorkerId
-from raftd.wire import client as w
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.schema.worker_ids import WorkerId
+from raftd.protocol.wire import client as w
 
 
 def workers(after: WorkerId) -> Call[w.WorkersFound]:

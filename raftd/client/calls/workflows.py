@@ -13,17 +13,24 @@ from raftd.client.calls import arguments, jobs
 from raftd.client.calls import puts as put_calls
 from raftd.client.calls.arguments import Body, whole_number
 from raftd.client.calls.base import Call, Page, check
-from raftd.client.calls.put_options import JobOptions, KeyedOptions, check_options
+from raftd.client.calls.put_options import KeyedOptions, SuccessorOptions, check_options
 from raftd.client.calls.tracing import trace_put
-from raftd.client.core.connection import log
 from raftd.client.core.reservations import Reservation
-from raftd.client.errors import NotFound, RaftdError, Refused, ResultGone, TooLarge, TubeFull
+from raftd.client.errors import (
+    KeyReused,
+    NotFound,
+    RaftdError,
+    Refused,
+    ResultGone,
+    TooLarge,
+    TubeFull,
+)
 from raftd.client.results import GroupStats, HasBody, JobResult
 from raftd.client.retry import Duration
-from raftd.limits import MAX_GROUPS_LISTED
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.wire import client as w
+from raftd.common.limits import MAX_GROUPS_LISTED
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.wire import client as w
 
 #: The error of an attempt that has ignored the rejection of its successors.
 SUCCESSORS_REJECTED = "the job was not deleted, because its successors could not be put"
@@ -39,7 +46,9 @@ SUCCESSOR_ROLE = (
 class Successor(HasBody):
     """A job that `job.delete(put=[...])` creates. The arguments are those of `put`.
 
-    Pass `parent=job.parent` to make the parent of the deleted job wait for the successor too."""
+    Pass `parent=job.parent` to make the parent of the deleted job wait for the successor too. With
+    `unique`, the successor takes over that key from the deleted job; if another job holds it, the
+    delete raises KeyReused."""
 
     def __init__(
         self,
@@ -48,9 +57,9 @@ class Successor(HasBody):
         *,
         json: object = UNSET,
         parent: int = 0,
-        **options: Unpack[JobOptions],
+        **options: Unpack[SuccessorOptions],
     ) -> None:
-        check_options(options, JobOptions)
+        check_options(options, SuccessorOptions)
         self.tube = arguments.text("tube", tube)
         self.body = arguments.body("body", body, json)
         self.parent = parent
@@ -74,7 +83,7 @@ def to_puts(successors: Iterable[Successor]) -> list[operations.Put]:
     for job in successors:
         if not isinstance(job, Successor):
             raise Refused(f"put must contain Successor objects, not {type(job).__name__}")
-        options = check_options(job.options, JobOptions) | {"parent": job.parent}
+        options = check_options(job.options, SuccessorOptions) | {"parent": job.parent}
         puts.append(put := put_calls.to_put(job.tube, [job.body], options))
         check(put)
     return puts
@@ -100,7 +109,8 @@ def delete_and_put(
     """Delete a reserved job and put its successors. Return their ids, or None without `wait`."""
     if not job[1]:
         raise Refused("put requires the token of a reserved job")
-    operation = operations.DeleteAndPut(job, puts, result)
+    unsent = reservation.unsent if reservation is not None else ""
+    operation = operations.DeleteAndPut(job, puts, result, unsent)
 
     def convert(reply: r.InsertedMany | r.UnchangedJobs) -> list[int] | None:
         if isinstance(reply, r.InsertedMany):
@@ -122,6 +132,9 @@ def _reject_successors(operation: operations.DeleteAndPut, reply: object) -> Non
             parents = dict.fromkeys(str(put.parent) for put in operation.puts if put.parent)
             kind: type[Refused] = NotFound
             problem = f"job {' or '.join(parents)} is not a parent that still waits"
+        case r.KeyReused():
+            keys = " or ".join(repr(put.unique.key) for put in operation.puts if put.unique)
+            kind, problem = KeyReused, f"another job holds the unique key {keys}"
         case r.TubeFull():
             kind, problem = TubeFull, f"tube {tubes} is full (policy limit reached)"
         case r.JobTooBig():
@@ -161,7 +174,7 @@ def close_parent(id: int) -> Call[None]:
     return jobs.change(operation, "is not an open parent; it may have expired or been cancelled")
 
 
-def child_results(job: int, after: int) -> Call[Page[JobResult, int]]:
+def child_results(job: int, after: int, is_partial: bool) -> Call[Page[JobResult, int]]:
     job = jobs.check_id(job)
 
     def convert(reply: w.ChildResults) -> Page[JobResult, int]:
@@ -171,19 +184,9 @@ def child_results(job: int, after: int) -> Call[Page[JobResult, int]]:
             raise NotFound(f"job {job} is not a parent, or does not exist")
         return list(map(jobs.convert_result, reply.results)), None if reply.is_done else reply.after
 
-    return Call(lambda id: w.ChildResultsRequest(id, job, after), w.ChildResults, convert)
-
-
-def warn_of_missing_results(job: int, children: r.Children | None, found: int) -> None:
-    """Log a warning if a parent has more done children than the `found` results."""
-    if children is not None and found < children.done:
-        log.warning(
-            "%d of the %d done children of job %d have no result, because their tube retains no "
-            "results (set its retain_s) or the user cannot read it",
-            children.done - found,
-            children.done,
-            job,
-        )
+    return Call(
+        lambda id: w.ChildResultsRequest(id, job, after, not is_partial), w.ChildResults, convert
+    )
 
 
 # -- groups -------------------------------------------------------------------------------------

@@ -27,10 +27,10 @@ from raftd.client.core.reservations import Reservation
 from raftd.client.core.subscriptions import Subscriptions
 from raftd.client.errors import Unreachable
 from raftd.client.retry import Retry
-from raftd.client.url import HostPort
-from raftd.errors import RaftdError
-from raftd.schema import operations
-from raftd.schema import replies as r
+from raftd.common.errors import RaftdError
+from raftd.protocol.connection.url import HostPort
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
 
 #: Seconds to wait for a node to confirm the end of the session.
 END_TIMEOUT_S = 2.0
@@ -54,8 +54,7 @@ class Core(Subscriptions):
             self.on_outage("reconnected to a node")
         for subscription in self._subscriptions.values():
             self._send_credit(subscription)
-        if self._level >= r.StopNotice.since:  # a touch recovers a notice that was lost
-            self._touch(list(self.reservations), now_s)
+        self._touch(list(self.reservations), now_s)  # this recovers a stop notice that was lost
 
     def _session_ended(self) -> list[Callable[[], object]]:
         """Discard the session's reservations, and queue its subscriptions for the new session."""
@@ -104,6 +103,8 @@ class Core(Subscriptions):
         return not self._subscriptions and super()._is_idle
 
     def tick(self, now_s: float) -> bool:
+        if self.stop_ms:
+            self._enforce_time_limits(now_s)
         if self.is_attached:
             self._touch_due_jobs(now_s)
             self._send_progress(now_s)

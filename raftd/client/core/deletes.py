@@ -9,9 +9,9 @@ therefore sends its first deletes separately, so that a repeated crash is attrib
 from __future__ import annotations
 
 from raftd.client.core.pending_requests import Done, find_expired_reservations
-from raftd.limits import MAX_CREDIT, MAX_JOBS_PER_OPERATION, MAX_OLD_RESULT_BYTES
-from raftd.schema import operations
-from raftd.schema import replies as r
+from raftd.common.limits import MAX_CREDIT, MAX_JOBS_PER_OPERATION, SMALL_RESULT_BYTES
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
 
 #: Number of deletes before batching begins. This equals the maximum prefetch count.
 SEPARATE_DELETES = MAX_CREDIT
@@ -20,10 +20,10 @@ _MIN_IN_FLIGHT_FOR_BATCHING = 4
 
 
 def can_batch(delete: operations.Delete) -> bool:
-    """Return whether a delete has neither a large result nor the report of an error."""
+    """Return whether a delete has no large or unsent result, and no report of an error."""
     if delete.reports and any(one.error or one.traceback for one in delete.reports.values()):
         return False
-    return len(delete.result) <= MAX_OLD_RESULT_BYTES
+    return len(delete.result) <= SMALL_RESULT_BYTES and not delete.unsent
 
 
 class DeleteBatch:

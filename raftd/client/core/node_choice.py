@@ -13,9 +13,9 @@ from math import inf
 from random import Random
 from typing import NamedTuple
 
-from raftd.client.url import HostPort
 from raftd.common.addresses import is_loopback, parse_ip
-from raftd.wire.client import Members
+from raftd.protocol.connection.url import HostPort
+from raftd.protocol.wire.client import Members
 
 #: Seconds for which a connection attempt waits for a name lookup. After that, it uses the result
 #: of the previous lookup.

@@ -24,12 +24,11 @@ from random import Random
 
 import msgspec
 
-from raftd.client.core.connection import Dial, Link, log
+from raftd.client.core.connection import Dial, Link, NodeTooOld, log
 from raftd.client.core.leader_search import LeaderWatch
 from raftd.client.core.leader_shortcut import Shortcut
 from raftd.client.core.node_choice import Nodes, Target
 from raftd.client.core.waits import PendingWaits
-from raftd.client.credentials import NO_CREDENTIALS, Credentials
 from raftd.client.errors import (
     Draining,
     NotAuthorized,
@@ -40,24 +39,20 @@ from raftd.client.errors import (
     TooLarge,
     Unreachable,
 )
-from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
-from raftd.errors import FrameError, HelloRefused, RaftdError, UnknownUser
-from raftd.limits import (
+from raftd.common.errors import FrameError, HelloRefused, RaftdError, UnknownUser
+from raftd.common.limits import (
     MAX_JOB_BYTES_CEILING,
-    MAX_OLD_RESULT_BYTES,
     MAX_WAITING_RESERVES,
     SESSION_TOKEN_BYTES,
+    SMALL_RESULT_BYTES,
 )
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.schema.levels import (
-    FEATURE_LEVEL,
-    KEPT_DATA_LEVEL,
-    LARGE_RESULTS_LEVEL,
-    required_level,
-)
-from raftd.wire import client as w
+from raftd.protocol.connection.credentials import NO_CREDENTIALS, Credentials
+from raftd.protocol.connection.url import HostPort
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.schema.levels import FEATURE_LEVEL, required_level
+from raftd.protocol.wire import client as w
 
 #: A function that receives the reply, or an error.
 Done = Callable[[object], None]
@@ -110,8 +105,6 @@ class _PendingOperation(msgspec.Struct, eq=False):
     deadline_s: float
     done: Done
     order: int  # increases with each call
-    #: The operation to send instead if the cluster does not support `operation`.
-    fallback: operations.Operation | None = None
     run_at_ms: int | None = None
     restart_s: float = 0.0
     #: Whether a caller has submitted the operation. Otherwise, the core has created it.
@@ -136,13 +129,6 @@ class _PendingOperation(msgspec.Struct, eq=False):
             self.wait_until_s = min(self.wait_until_s, now_s + reserve.timeout_ms / 1000)
             left_ms = max(0, ceil((self.wait_until_s - now_s) * 1000))
             self.operation = msgspec.structs.replace(reserve, timeout_ms=left_ms)
-
-    def fall_back(self) -> bool:
-        """Switch to the fallback operation. Return whether one exists."""
-        if self.fallback is None:
-            return False
-        self.operation, self.fallback = self.fallback, None
-        return True
 
     @property
     def can_wait(self) -> bool:
@@ -188,6 +174,13 @@ class _PendingRead(msgspec.Struct):
     restart_s: float
 
 
+def _measure_largest_job(operation: operations.Operation) -> int:
+    """Return the size in bytes of the largest body in a put or a result record, otherwise 0."""
+    if isinstance(operation, operations.Put):
+        return max((len(job.body) for job in operation.jobs), default=0)
+    return len(operation.body) if isinstance(operation, operations.StoreResultRecord) else 0
+
+
 def _convert_rejection(reply: object) -> object:
     """Convert a generic rejection to an exception. Return other replies unchanged."""
     if type(reply) is w.Failed:
@@ -207,6 +200,8 @@ class Requests(ABC):
 
     def __init__(self, link: Link, name: str, random: Random, cluster: str) -> None:
         self._link = link
+        #: The cluster's feature level when the client was last attached.
+        self.cluster_level = 0
         self.name = name
         self._random = random
         self._cluster = cluster
@@ -216,7 +211,7 @@ class Requests(ABC):
         self._unanswered_hellos = 0  # a node without a quorum can apply them much later
         self._applied_id = 0  # id of the last applied operation, from the node's hello
         self._max_job_bytes = MAX_JOB_BYTES_CEILING  # from the node's hello
-        self._level = self._cluster_level = FEATURE_LEVEL  # from the node's hello
+        self._level = FEATURE_LEVEL  # from the node's hello
         self._last_tick_s = 0.0
         self._last_id = 0
         self._order = count()
@@ -267,6 +262,11 @@ class Requests(ABC):
     def address(self) -> HostPort:
         """The address of the current connection, or of the last attempt."""
         return self._link.address
+
+    @property
+    def session_number(self) -> int:
+        """The number of the session, or 0. Newer sessions have larger numbers."""
+        return self._session
 
     @property
     def is_attached(self) -> bool:
@@ -352,6 +352,8 @@ class Requests(ABC):
             # A node at a learned address may belong to another cluster, with other users.
             if isinstance(error, UnknownUser) and not self.nodes.current.ip:
                 self._fail_unsent_requests(NotAuthorized(str(error)))
+            elif isinstance(error, NodeTooOld) and self._link.is_last_resort:
+                self._fail_unsent_requests(Refused(str(error)))
             return False
         if self._decide_to_move(now_s) or self._decide_on_shortcut():
             return False
@@ -373,10 +375,6 @@ class Requests(ABC):
                 pending.tried = pending.tried or set()
                 self._requeue(pending)
                 self._link.request_members(now_s)
-                return True
-            # The hello has the node's feature level, so only a rejection shows the cluster's.
-            if isinstance(reply, w.Failed) and pending.fall_back():
-                self._requeue(pending)
                 return True
             if isinstance(reply, r.Jobs) and isinstance(pending.operation, operations.Reserve):
                 self._jobs_reserved(reply.jobs, now_s)
@@ -470,7 +468,7 @@ class Requests(ABC):
         self._unanswered_hellos -= 1
         self._applied_id = hello.last_id
         self._max_job_bytes = hello.max_job_size
-        self._level, self._cluster_level = hello.level, hello.cluster_level
+        self._level, self.cluster_level = hello.level, hello.cluster_level
         for id in [id for id, read in self._reads.items() if not self._is_supported(read.request)]:
             calls.append(partial(self._reads.pop(id).done, Refused(_UPGRADE_NEEDED)))
         self._resend(now_s)
@@ -587,21 +585,19 @@ class Requests(ABC):
         now_s: float,
         deadline_s: float,
         done: Done,
-        fallback: operations.Operation | None = None,
         run_at_ms: int | None = None,
         restart_s: float = 0.0,
     ) -> None:
         """Send an operation, which is applied only once even if the client resends it.
 
-        `done` receives the reply or error. A cluster that is too old receives `fallback` instead.
+        `done` receives the reply or error.
         """
         if self.is_closed:
             done(Unreachable("the client is closed"))
             return
         self._enqueue(operation, done, deadline_s)
         pending = self._unsent[-1]
-        pending.fallback, pending.run_at_ms, pending.is_submitted = fallback, run_at_ms, True
-        pending.restart_s = restart_s
+        pending.run_at_ms, pending.restart_s, pending.is_submitted = run_at_ms, restart_s, True
         self._send(now_s)
 
     def read(
@@ -761,9 +757,6 @@ class Requests(ABC):
                 self._write(pending, now_s)
 
     def _send_waits(self, now_s: float) -> None:
-        if self._level < KEPT_DATA_LEVEL:
-            for done in self._job_waits.remove(only_values=self._level >= w.WaitRequest.since):
-                done(Refused(_UPGRADE_NEEDED))
         for request in self._job_waits.take_requests(self._new_id, now_s):
             self._link.write(request, now_s, self._level)
 
@@ -774,17 +767,13 @@ class Requests(ABC):
 
     def _write(self, pending: _PendingOperation, now_s: float) -> None:
         """Assign an id to an operation and send it. Raises Refused."""
-        put = pending.fallback or pending.operation
-        if isinstance(put, operations.Put) and any(
-            len(job.body) > self._max_job_bytes for job in put.jobs
-        ):
+        if _measure_largest_job(pending.operation) > self._max_job_bytes:
             raise TooLarge(f"a job exceeds the cluster's limit of {self._max_job_bytes:,} bytes")
         result = isinstance(pending.operation, _DELETES) and pending.operation.result
         if result and (too_large := self._find_result_error(result)):
             raise too_large
-        while not self._is_supported(pending.operation):
-            if not pending.fall_back():
-                raise Refused(_UPGRADE_NEEDED)
+        if not self._is_supported(pending.operation):
+            raise Refused(_UPGRADE_NEEDED)
         pending.id = self._new_id()
         try:
             self._link.write(self._request(pending), now_s, self._level)
@@ -795,10 +784,7 @@ class Requests(ABC):
 
     def _find_result_error(self, result: bytes) -> TooLarge | None:
         """Return an error if the result of a job is too large for the node."""
-        if len(result) <= MAX_OLD_RESULT_BYTES:
-            return None
-        is_old = self._level < LARGE_RESULTS_LEVEL
-        max_bytes = max(MAX_OLD_RESULT_BYTES, 0 if is_old else self._max_job_bytes)
+        max_bytes = max(SMALL_RESULT_BYTES, self._max_job_bytes)
         if len(result) <= max_bytes:
             return None
         return TooLarge(f"the result exceeds the cluster's limit of {max_bytes:,} bytes")

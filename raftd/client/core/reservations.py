@@ -22,10 +22,10 @@ from raftd.client.errors import (
     TimedOut,
     Unreachable,
 )
-from raftd.errors import RaftdError
-from raftd.limits import MAX_JOBS_PER_OPERATION
-from raftd.schema import operations
-from raftd.schema import replies as r
+from raftd.common.errors import RaftdError
+from raftd.common.limits import MAX_JOBS_PER_OPERATION
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
 
 #: Fraction of the time to run after which a reserved job is touched.
 _TOUCH_FRACTION = 1 / 3
@@ -51,6 +51,11 @@ def lost_reservation(reservation: Reservation) -> LostReservation:
     return LostReservation(
         f"the reservation of job {job.id} has expired; another worker may have reserved it"
     )
+
+
+def describe_time_limit(job: r.Job) -> str:
+    """Return the error of an attempt that has exceeded its time limit."""
+    return f"the time limit of {job.time_limit_ms / 1000:g} s was exceeded"
 
 
 def notify(callback: Callable[..., object], *arguments: object) -> None:
@@ -87,10 +92,15 @@ class Reservation(msgspec.Struct, eq=False):
     needs_successors: bool = False
     #: Whether they were rejected for space or quota, so that a failure only postpones the job.
     lacks_room: bool = False
+    #: Why a worker deletes the job without the value that its handler has returned.
+    unsent: operations.UnsentResult = ""
     #: The operation with which the program has finished the job, if that reports an error.
     failure: operations.Fail | operations.Bury | operations.DeadLetter | None = None
     #: Whether the job's death is no error to log: its framework has logged it, or expects it.
     is_death_handled: bool = False
+    #: The worker's own limit on attempts and delay before a retry, for a policy that sets none.
+    default_max_attempts: int | None = None
+    default_delay_s: float | None = None
     #: The tubes of the reserve that has received the job. A subscription has its own.
     reserved_from: Sequence[str] = ()
     #: Whether `on_finished` repeats a delete whose result lacks room. A worker sets this.
@@ -289,6 +299,9 @@ class ReservedJobs(Requests):
         self._is_progress_rejection_logged = False
         self._deletes = DeleteBatch()
         self._outcome_count = 0
+        #: The time that the program needs to stop a handler after its time limit. If it is set, the
+        #: client enforces the limits. It renews a job that has timed out, until `fail_overdue`.
+        self.stop_ms = 0
         #: Called when the cluster has ended an attempt with an error, or at its time limit.
         self.on_failure: Callable[[Reservation], object] | None = None
         #: Whether the output must reach the socket before the next handler, which can block or
@@ -333,7 +346,7 @@ class ReservedJobs(Requests):
 
     def is_held(self, reservation: Reservation) -> bool:
         """Return whether the job is still reserved: it is neither finished nor lost."""
-        return self.reservations.get(reservation.key) is reservation
+        return self.reservations.get(reservation.key) is reservation and not reservation.lost
 
     @property
     def batches_deletes(self) -> bool:
@@ -346,11 +359,29 @@ class ReservedJobs(Requests):
 
     def start(self, reservation: Reservation, now_s: float) -> None:
         """Start the time limit of a job that has one, unless it is already running."""
-        if reservation.limit_s == inf and self.is_held(reservation):
-            reservation.start_time_limit(now_s)
-            self._enqueue(operations.StartJobs([reservation.key]))
+        if (reservation.limit_s == inf or self.stop_ms) and self.is_held(reservation):
+            if reservation.limit_s == inf:
+                reservation.start_time_limit(now_s)
+            self._enqueue(operations.StartJobs([reservation.key], self.stop_ms))
             self.has_urgent_output = True
             self._send(now_s)
+
+    def _enforce_time_limits(self, now_s: float) -> None:
+        for reservation in list(self.reservations.values()):
+            if now_s >= reservation.limit_s and not reservation.lost:
+                reservation.report_loss(now_s)
+
+    def fail_overdue(
+        self, reservation: Reservation, traceback: str, done: Done, now_s: float
+    ) -> None:
+        """Fail a job that has timed out, now that its handler has ended."""
+        if self.reservations.pop(reservation.key, None) is None:  # the cluster has done so
+            done(lost_reservation(reservation))
+            return
+        error = describe_time_limit(reservation.job)
+        self._enqueue(operations.Fail([reservation.key], error=error, traceback=traceback), done)
+        self._job_finished(reservation)
+        self._send(now_s)
 
     def finish(
         self,
@@ -481,7 +512,7 @@ class ReservedJobs(Requests):
     def _stop_notice_received(self, notice: r.StopNotice) -> None:
         """Handle the stop notice that a reserved job was cancelled, or has exceeded its time limit.
 
-        A cancelled job stays reserved until the program finishes it. At its time limit, the
+        A cancelled job stays reserved until the program finishes it. After a time limit, the
         reservation has already ended. A stop notice can be lost with a connection, so the client
         touches its jobs after it has reconnected (`core.py`).
         """

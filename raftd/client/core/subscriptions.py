@@ -9,10 +9,9 @@ from raftd.client.core.connection import Link
 from raftd.client.core.pending_requests import Done, ignore
 from raftd.client.core.reservations import Reservation, ReservedJobs, Subscription
 from raftd.client.errors import OutcomeUnknown, Refused
-from raftd.errors import RaftdError
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.schema.levels import ATTEMPTS_LEVEL, TURNS_LEVEL
+from raftd.common.errors import RaftdError
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
 
 #: The client confirms pushed jobs once they total this many bytes. Nodes stop pushing at
 #: 1 MiB of unconfirmed jobs.
@@ -235,16 +234,6 @@ class Subscriptions(ReservedJobs):
             subscription.concurrency = concurrency
             self._send_credit(subscription)
             self._send(now_s)
-
-    @property
-    def spares_prefetched(self) -> bool:
-        """Whether the cluster counts no failed attempt for the prefetched jobs of a lost client."""
-        return self._level >= ATTEMPTS_LEVEL
-
-    @property
-    def postpones_steps(self) -> bool:
-        """Whether the cluster counts no failed attempt for a job whose successors lack room."""
-        return self._level >= TURNS_LEVEL
 
     def has_earlier_jobs(self, subscription: Subscription) -> bool:
         """Return whether a job from before `hand_back` or `change_tubes` is still reserved.

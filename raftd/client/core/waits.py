@@ -13,8 +13,8 @@ from math import ceil, inf
 import msgspec
 
 from raftd.client.errors import RaftdError, TimedOut
-from raftd.limits import MAX_WAITS
-from raftd.wire import client as w
+from raftd.common.limits import MAX_WAITS
+from raftd.protocol.wire import client as w
 
 #: Seconds for which a node holds a request, and between the polls of a wait.
 _SLICE_S = 3.0
@@ -55,12 +55,11 @@ class PendingWaits:
         self.active[done] = wait = _Wait(job, until_s, deadline_s, done)
         self._due.append(wait)
 
-    def remove(self, *, only_values: bool = False) -> list[_Done]:
-        """End all waits, or only those for values, and return their callbacks."""
-        waits = [
-            wait for wait in self.active.values() if isinstance(wait.job, tuple) or not only_values
-        ]
-        return [self.active.pop(wait.done).done for wait in waits]
+    def remove(self) -> list[_Done]:
+        """End all waits, and return their callbacks."""
+        callbacks = list(self.active)
+        self.active.clear()
+        return callbacks
 
     def reconnected(self) -> None:
         """Repeat the requests that were sent on the previous connection."""

@@ -26,20 +26,20 @@ from raftd.client.core.connection import check_name, log
 from raftd.client.core.core import END_TIMEOUT_S, Core
 from raftd.client.core.pending_requests import Done, ignore
 from raftd.client.core.reservations import Reservation, Subscription
-from raftd.client.credentials import parse_credentials
 from raftd.client.drivers.resolver import start_lookup
 from raftd.client.drivers.search import start_search
 from raftd.client.errors import NO_ROOM_ERRORS
 from raftd.client.retry import Duration, Retry, to_seconds
-from raftd.client.tls import TlsFiles, parse_tls_files
-from raftd.client.url import parse_addresses, url_or_default
-from raftd.client.url_parameters import allows_discovery, to_absolute
 from raftd.client.verdicts import is_failure
-from raftd.errors import RaftdError
-from raftd.limits import MAX_CREDIT, MAX_SILENCE_S, MIN_SILENCE_S
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.wire.client import Members, MembersRequest
+from raftd.common.errors import RaftdError
+from raftd.common.limits import MAX_CREDIT, MAX_SILENCE_S, MIN_SILENCE_S
+from raftd.protocol.connection.credentials import parse_credentials
+from raftd.protocol.connection.tls import TlsFiles, parse_tls_files
+from raftd.protocol.connection.url import parse_addresses, url_or_default
+from raftd.protocol.connection.url_parameters import allows_discovery, to_absolute
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.wire.client import Members, MembersRequest
 
 Arguments = TypeVarTuple("Arguments")
 #: The class of a client's jobs. Its arguments are the client and the reservation.
@@ -141,9 +141,6 @@ class Driver(ABC):
         """The last connection error, or "" while connected. Reconnection is automatic."""
         return self.core.last_error
 
-    #: Former name.
-    trouble = last_error
-
     @property
     def session(self) -> int:
         """The cluster-assigned session number, or 0 before the first connection.
@@ -234,9 +231,7 @@ class Driver(ABC):
         elif isinstance(operation, AwaitedJob):
             self.core.wait(operation.id, now_s, now_s + max_wait_s, deadline_s, done)
         elif reservation is None:
-            self.core.submit(
-                operation, now_s, deadline_s, done, call.fallback, call.run_at_ms, restart_s
-            )
+            self.core.submit(operation, now_s, deadline_s, done, call.run_at_ms, restart_s)
         elif isinstance(operation, operations.Touch):
             self.core.update(reservation, operation, now_s, deadline_s, done, restart_s)
         elif call.is_background:

@@ -19,7 +19,7 @@ from raftd.client.drivers.base import Driver
 from raftd.client.errors import LostReservation, RaftdError, Refused
 from raftd.client.results import JobView
 from raftd.client.verdicts import VERDICTS
-from raftd.schema import operations
+from raftd.protocol.schema import operations
 
 ClientT = TypeVar("ClientT", bound=Driver, covariant=True)
 SubscriptionT = TypeVar("SubscriptionT", bound=Subscription, covariant=True)
@@ -81,9 +81,6 @@ class JobHandle(JobView, Generic[ClientT]):
             call()
         else:
             self._client._post(add)
-
-    #: Former name.
-    when_lost = on_lost
 
     def on_cancelled(self, call: Callable[[], object]) -> None:
         """Register a callback to run once if the job is cancelled. It must not block."""

@@ -1,31 +1,16 @@
-"""Lookups of host names."""
+"""Lookups of host names in the background."""
 
 from __future__ import annotations
 
 import socket
 import threading
-from collections.abc import Iterable
 
 from raftd.client.core.node_choice import PendingName
-from raftd.client.tls import describe_connection_error
+from raftd.protocol.connection.lookup import find_ips
+from raftd.protocol.connection.tls import describe_connection_error
 
 #: Seconds between checks whether the lookup for a connection attempt has ended.
 LOOKUP_POLL_S = 0.002
-
-
-def find_ips(host: str) -> list[str]:
-    """Return the addresses of a host. Raises OSError or UnicodeError."""
-    found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    return order_ips(str(address[0]) for *_, address in found)
-
-
-def order_ips(ips: Iterable[str]) -> list[str]:
-    """Return the distinct addresses in the order in which to try them.
-
-    IPv4 comes first, because a node at `localhost` does not listen on IPv6 by default. Otherwise,
-    the resolver's order is kept, which can spread clients over the nodes.
-    """
-    return sorted(dict.fromkeys(ips), key=lambda ip: ":" in ip)
 
 
 def start_lookup(lookup: PendingName) -> None:

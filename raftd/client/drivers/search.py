@@ -7,14 +7,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from raftd.client.admin_connection import AdminConnection
 from raftd.client.core.leader_search import LeaderSearch
 from raftd.client.core.node_choice import Target
-from raftd.client.credentials import CredentialFiles
-from raftd.client.drivers.resolver import find_ips
-from raftd.client.tls import TlsFiles
-from raftd.errors import RaftdError
-from raftd.wire.client import Members, MembersRequest
+from raftd.common.errors import RaftdError
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.connection.credentials import CredentialFiles
+from raftd.protocol.connection.lookup import find_ips
+from raftd.protocol.connection.tls import TlsFiles
+from raftd.protocol.wire.client import Members, MembersRequest
 
 #: Seconds for each step of a request. A node may have to hash a password.
 _TIMEOUT_S = 5.0

@@ -31,15 +31,15 @@ from raftd.client.core.reservations import Reservation, Subscription
 from raftd.client.drivers.base import DEFAULT_TIMEOUT_S, Arguments, Driver, JobType, Submissions
 from raftd.client.drivers.handles import JobHandle
 from raftd.client.drivers.mailbox import EXITING, Mailbox
-from raftd.client.drivers.polling import READ, WRITE, wait_until_ready
 from raftd.client.drivers.resolver import LOOKUP_POLL_S
 from raftd.client.errors import Refused, Unreachable
 from raftd.client.retry import Duration
-from raftd.client.tls import SecureSocket, describe_connection_error
-from raftd.client.url import url_or_default
 from raftd.common.addresses import format_address
-from raftd.errors import RaftdError
-from raftd.schema import operations
+from raftd.common.errors import RaftdError
+from raftd.common.system.polling import READ, WRITE, wait_until_ready
+from raftd.protocol.connection.tls import SecureSocket, describe_connection_error
+from raftd.protocol.connection.url import url_or_default
+from raftd.protocol.schema import operations
 
 #: malloc() would allocate a larger buffer with mmap(), which is slow.
 _RECV_BYTES = 120 << 10

@@ -25,11 +25,12 @@ from raftd.client.core.node_choice import PendingName
 from raftd.client.core.reservations import Subscription
 from raftd.client.drivers.base import DEFAULT_TIMEOUT_S, Arguments, JobType
 from raftd.client.drivers.loop import Cancellable, LoopDriver
-from raftd.client.drivers.resolver import order_ips, start_lookup
+from raftd.client.drivers.resolver import start_lookup
 from raftd.client.errors import Refused
 from raftd.client.retry import Duration, Retry
-from raftd.client.tls import TlsFiles, to_server_name
 from raftd.common.textfile import read_bytes
+from raftd.protocol.connection.lookup import order_ips
+from raftd.protocol.connection.tls import TlsFiles, to_server_name
 
 P = ParamSpec("P")
 

@@ -19,13 +19,7 @@ from rich.console import Console
 from rich.status import Status
 from rich.table import Table
 
-from raftd.jobs.machine import StateMachine
-from raftd.jobs.model.job import JobState
-from raftd.jobs.policies.retained_results import FinishedJob
-from raftd.jobs.state import AddressedReply
-from raftd.jobs.tracking.search import select_jobs
-from raftd.jobs.work_budget import COSTS
-from raftd.limits import (
+from raftd.common.limits import (
     DEFAULT_JOB_BYTES,
     HEARTBEAT_MS,
     MAX_ERROR_LENGTH,
@@ -40,12 +34,18 @@ from raftd.limits import (
     MAX_WATCHED_TUBES,
     SESSION_TIMEOUT_MS,
 )
-from raftd.schema import commands as c
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.schema.levels import FEATURE_LEVEL
-from raftd.schema.policy import Policy, PolicyChange
-from raftd.schema.search import Search
+from raftd.protocol.schema import commands as c
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.schema.levels import FEATURE_LEVEL
+from raftd.protocol.schema.policy import Policy, PolicyChange
+from raftd.protocol.schema.search import Search
+from raftd.server.jobs.machine import StateMachine
+from raftd.server.jobs.model.job import JobState
+from raftd.server.jobs.policies.retained_results import FinishedJob
+from raftd.server.jobs.state import AddressedReply
+from raftd.server.jobs.tracking.search import select_jobs
+from raftd.server.jobs.work_budget import COSTS
 
 _BODY = b"x" * 200
 _LONG_TTR_MS = 1 << 40
@@ -739,7 +739,7 @@ def find_slowest(name: str, rounds: list[list[tuple[int, float]]]) -> SlowestEnt
 def measure(size: Size, console: Console) -> list[SlowestEntry]:
     """Return the slowest entry of each kind in a queue of this size."""
     first, second, _ = gc.get_threshold()
-    gc.set_threshold(first, second, 1 << 30)  # as on a node (`server/runtime/garbage_collector.py`)
+    gc.set_threshold(first, second, 1 << 30)  # as on a node (`runtime/garbage_collector.py`)
     with console.status("") as status:
         rounds = [
             _measure_round(size, status, f"round {number + 1} of {_ROUNDS}")

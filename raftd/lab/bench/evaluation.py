@@ -15,12 +15,12 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from raftd.client.admin_connection import NoReply
-from raftd.errors import LocalError
+from raftd.common.errors import LocalError
 from raftd.lab.bench.loaders.beanstalkd import BeanstalkdConnection
 from raftd.lab.bench.report import pyplot
 from raftd.lab.bench.servers.base import Server
 from raftd.lab.bench.servers.raftd import RaftdServer
+from raftd.protocol.connection.admin import NoReply
 from raftd.testing.local_cluster import wait_for
 from raftd.testing.node_stats import fetch_stats
 

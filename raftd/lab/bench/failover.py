@@ -28,16 +28,16 @@ from rich.table import Table
 from twisted.internet import reactor as _reactor
 from twisted.internet.threads import blockingCallFromThread
 
-from raftd.client.admin_connection import AdminConnection
 from raftd.common.console_width import ensure_width
-from raftd.errors import LoadError, LocalError
+from raftd.common.errors import LoadError, LocalError
 from raftd.lab.bench.loaders.generator import CONNECTIONS
 from raftd.lab.bench.servers import COMPARISON_SERVERS
 from raftd.lab.bench.servers.base import NotInstalled, Server
 from raftd.lab.bench.servers.raftd import RaftdServer
 from raftd.lab.chaos.run import ProxiedCluster
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.wire.client import Failed, TransferRequest
 from raftd.testing.local_cluster import wait_for
-from raftd.wire.client import Failed, TransferRequest
 
 reactor = cast(Any, _reactor)
 

@@ -18,21 +18,21 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from raftd.jobs.machine import StateMachine
-from raftd.jobs.work_budget import COSTS, WorkBudget
-from raftd.limits import LIMITS, MAX_JOB_BYTES
-from raftd.node.gateway.batches import Gateway
+from raftd.common.limits import LIMITS, MAX_JOB_BYTES
+from raftd.protocol.schema import commands as c
+from raftd.protocol.schema.replies import Inserted, Reserved
+from raftd.protocol.wire import peer
+from raftd.protocol.wire.frames import FrameDecoder
+from raftd.protocol.wire.line import LineParser
 from raftd.raft.core import Raft
 from raftd.raft.log import Log
 from raftd.raft.messages import AppendEntries, Configuration, Entry, EntryKind, Message
 from raftd.raft.ready import HardState
 from raftd.raft.state import RaftConfig
-from raftd.schema import commands as c
-from raftd.schema.replies import Inserted, Reserved
-from raftd.storage.segment_format import encode_batch
-from raftd.wire import peer
-from raftd.wire.frames import FrameDecoder
-from raftd.wire.line import LineParser
+from raftd.server.jobs.machine import StateMachine
+from raftd.server.jobs.work_budget import COSTS, WorkBudget
+from raftd.server.node.gateway.batches import Gateway
+from raftd.server.storage.segment_format import encode_batch
 
 BASELINE = Path(__file__).with_name("layers.json")
 _RUNS = 7

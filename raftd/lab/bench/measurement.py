@@ -14,7 +14,7 @@ from typing import Literal
 import msgspec
 
 from raftd.common import exit_signals
-from raftd.errors import LoadError, LocalError
+from raftd.common.errors import LoadError, LocalError
 from raftd.lab.bench.loaders.generator import LoadResult, Spec
 from raftd.lab.bench.rounds import Round, Row
 from raftd.lab.bench.servers.base import Server

@@ -12,7 +12,7 @@ from rich import box
 from rich.console import Console
 from rich.table import Column, Table
 
-from raftd.errors import LocalError
+from raftd.common.errors import LocalError
 from raftd.lab.bench.host import describe_python
 from raftd.lab.bench.loaders.generator import Work
 from raftd.lab.bench.rounds import MIN_ROUNDS, Row, ServerResults

@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.table import Table
 
 from raftd.client.blocking import Client
-from raftd.errors import LocalError
+from raftd.common.errors import LocalError
 from raftd.lab.bench.host import show_python
 from raftd.lab.bench.servers.raftd import RaftdServer
 

@@ -20,21 +20,21 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from raftd.client.admin_connection import AdminConnection
 from raftd.client.blocking import Client
-from raftd.client.tls import TlsFiles
 from raftd.common.console_width import ensure_width
-from raftd.errors import LoadError
+from raftd.common.errors import LoadError
+from raftd.common.limits import MAX_JOBS_PER_OPERATION, MAX_JOBS_PER_PUT
 from raftd.lab.bench.capacity.usage import SlowestPing
 from raftd.lab.bench.host import show_python
 from raftd.lab.bench.loaders.connection import REPLY_TIMEOUT_S
 from raftd.lab.bench.loaders.raftd import BATCH, RaftdConnection
 from raftd.lab.bench.servers.production import POLICY, ProductionServer
 from raftd.lab.bench.servers.raftd import RaftdServer
-from raftd.limits import MAX_JOBS_PER_OPERATION, MAX_JOBS_PER_PUT
-from raftd.schema import operations as o
-from raftd.schema import replies as r
-from raftd.wire import client as w
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.connection.tls import TlsFiles
+from raftd.protocol.schema import operations as o
+from raftd.protocol.schema import replies as r
+from raftd.protocol.wire import client as w
 
 _PLAIN, _ORDERED = "bench-plain", "bench-ordered"
 _PARENTS, _CHILDREN = "bench-parents", "bench-children"

@@ -9,7 +9,7 @@ A run checks these invariants:
 
 - The nodes' logs agree.
 - The recorded replies match those that the simulator's reference model derives from the log
-  (`raftd/lab/sim/checks/history.py`).
+  (`raftd/lab/sim/checks/recorded_calls.py`).
 - The Python clients put and complete each job exactly once.
 - Jobs respect their tube's attempt limit, and a schedule puts one job per occurrence.
 - Every wait ends with the right outcome, time limits stop hanging handlers, and no job runs again

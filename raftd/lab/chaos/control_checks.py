@@ -11,9 +11,9 @@ import msgspec
 
 from raftd.client import JobResult
 from raftd.lab.chaos.workload import Effect
-from raftd.lab.sim.checks.history import RecordedCall
-from raftd.schema import operations
-from raftd.schema import replies as r
+from raftd.lab.sim.checks.recorded_calls import RecordedCall
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
 
 _S = TypeVar("_S", bound=msgspec.Struct)
 

@@ -15,9 +15,9 @@ from itertools import count
 from random import Random
 
 from raftd.client import Client, Job, NotFound
-from raftd.client.url import HostPort
 from raftd.lab.chaos.control_checks import MAX_ATTEMPTS, ControlledJob, Course, check
 from raftd.lab.chaos.workload import ThreadedWorkload, perform
+from raftd.protocol.connection.url import HostPort
 
 _TUBE = "control"
 _TIME_LIMIT_S = 0.4

@@ -21,8 +21,8 @@ from raftd.client import (
     ScheduleInfo,
     Unreachable,
 )
-from raftd.client.url import HostPort
 from raftd.lab.chaos.workload import JOIN_TIMEOUT_S, UNKNOWN_OUTCOME_ERRORS, ThreadedWorkload
+from raftd.protocol.connection.url import HostPort
 
 _TUBE = "policies"
 _EXPIRING_TUBE = "policies.expiring"

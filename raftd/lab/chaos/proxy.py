@@ -18,7 +18,7 @@ from twisted.internet.protocol import ClientFactory, Factory, Protocol, connecti
 from twisted.python.failure import Failure
 
 from raftd.common.clock import Reactor
-from raftd.wire.frames import FrameDecoder, frame
+from raftd.protocol.wire.frames import FrameDecoder, frame
 
 Pair = tuple[int, int]
 

@@ -18,17 +18,17 @@ import msgspec
 from raftd.client.asynchronous import AsyncClient, AsyncJob
 from raftd.client.blocking import Client
 from raftd.client.core.core import Core
-from raftd.client.credentials import NO_CREDENTIALS, Credentials
 from raftd.client.errors import LostReservation, OutcomeUnknown, TimedOut, Unreachable
-from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
-from raftd.errors import RaftdError
-from raftd.lab.sim.checks.history import RecordedCall
+from raftd.common.errors import RaftdError
+from raftd.lab.sim.checks.recorded_calls import RecordedCall
 from raftd.lab.sim.model.sessions import REQUEST_REPLY, SESSION_REQUEST
-from raftd.schema import replies as r
-from raftd.schema.operations import JobAndToken
-from raftd.wire import client as w
-from raftd.wire.frames import FrameDecoder
+from raftd.protocol.connection.credentials import NO_CREDENTIALS, Credentials
+from raftd.protocol.connection.url import HostPort
+from raftd.protocol.schema import replies as r
+from raftd.protocol.schema.operations import JobAndToken
+from raftd.protocol.wire import client as w
+from raftd.protocol.wire.frames import FrameDecoder
 
 _TUBE = "unique"
 _TTR_S = 8.0

@@ -16,16 +16,16 @@ import msgspec
 from twisted.internet.protocol import ClientFactory, Protocol, connectionDone
 from twisted.python.failure import Failure
 
-from raftd.client.url import HostPort
 from raftd.common.clock import Reactor
-from raftd.errors import FrameError
-from raftd.lab.sim.checks.history import RecordedCall
+from raftd.common.errors import FrameError
+from raftd.common.limits import SESSION_TOKEN_BYTES
+from raftd.lab.sim.checks.recorded_calls import RecordedCall
 from raftd.lab.sim.model.sessions import REQUEST_REPLY, SESSION_REQUEST
-from raftd.limits import SESSION_TOKEN_BYTES
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.wire import client as w
-from raftd.wire.frames import FrameDecoder
+from raftd.protocol.connection.url import HostPort
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.wire import client as w
+from raftd.protocol.wire.frames import FrameDecoder
 
 _TUBES = ("default", "mail", "video")
 _DELAYS_MS = (0, 0, 0, 0, 100, 1_500)

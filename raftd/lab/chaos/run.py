@@ -32,21 +32,21 @@ from twisted.logger import LogEvent, globalLogPublisher
 
 from raftd.common import exit_signals
 from raftd.common.console_width import ensure_width
-from raftd.errors import LocalError, StorageError
+from raftd.common.errors import LocalError, StorageError
 from raftd.lab.chaos.control_clients import ControlWorkload
 from raftd.lab.chaos.policy_clients import PolicyWorkload
 from raftd.lab.chaos.proxy import Pair, Proxy
 from raftd.lab.chaos.python_clients import ClientWorkload
 from raftd.lab.chaos.raw_clients import RecordedClient, SinglePutClient, StatusMonitor
 from raftd.lab.chaos.workflow_clients import WorkflowWorkload
-from raftd.lab.sim.checks import history
+from raftd.lab.sim.checks import recorded_calls
+from raftd.protocol.wire.client import Status
+from raftd.protocol.wire.peer import decode_hello
 from raftd.raft.messages import Entry, EntryKind
-from raftd.storage.filesystem import RealFileSystem
-from raftd.storage.log import SegmentedLog
-from raftd.storage.vote import VoteFile
+from raftd.server.storage.filesystem import RealFileSystem
+from raftd.server.storage.log import SegmentedLog
+from raftd.server.storage.vote import VoteFile
 from raftd.testing.local_cluster import LocalCluster
-from raftd.wire.client import Status
-from raftd.wire.peer import decode_hello
 
 reactor = cast(Any, _reactor)
 
@@ -135,7 +135,7 @@ class Chaos:
         try:
             commit_index = self._run_cluster()
         finally:
-            self._write_history()
+            self._write_calls()
         return self._check(commit_index)
 
     def _run_cluster(self) -> int:
@@ -427,7 +427,7 @@ class Chaos:
     # -- check --------------------------------------------------------------------------------
 
     @property
-    def _calls(self) -> list[history.RecordedCall]:
+    def _calls(self) -> list[recorded_calls.RecordedCall]:
         return (
             [call for client in self._clients for call in client.calls]
             + self._python_clients.calls
@@ -436,19 +436,19 @@ class Chaos:
             + self._workflows.calls
         )
 
-    def _write_history(self) -> None:
-        (self._directory / "history.json").write_bytes(msgspec.json.encode(self._calls))
+    def _write_calls(self) -> None:
+        (self._directory / "calls.json").write_bytes(msgspec.json.encode(self._calls))
 
     def _check(self, commit_index: int) -> bool:
-        verdict, entries, hashes = history.HistoryVerdict([]), 0, {}
+        verdict, entries, hashes = recorded_calls.CallsVerdict([]), 0, {}
         try:
             logs = {node: self._read_committed(node, commit_index) for node in self._cluster.nodes}
             hashes = {node: _hash(log) for node, log in logs.items()}
             log = max(logs.values(), key=len)
             entries = len(log)
-            verdict = history.check(
+            verdict = recorded_calls.check(
                 [
-                    history.LogEntry(
+                    recorded_calls.LogEntry(
                         entry.index,
                         entry.time_ms,
                         entry.data if entry.kind is EntryKind.BATCH else b"",
@@ -476,13 +476,13 @@ class Chaos:
         identity = VoteFile(RealFileSystem(), str(directory)).read()
         if identity is not None and identity.first_segment > 1:
             raise LocalError(
-                "cannot check the history: the log has been compacted; use a shorter run"
+                "cannot check the calls: the log has been compacted; use a shorter run"
             )
         log = SegmentedLog(RealFileSystem(), str(directory / "log"), bytes)
         return list(log.read_recovered(log.recover()))[:commit_index]
 
     def _show(
-        self, verdict: history.HistoryVerdict, problems: list[str], entries: int, log_hash: str
+        self, verdict: recorded_calls.CallsVerdict, problems: list[str], entries: int, log_hash: str
     ) -> None:
         table = Table(box=box.SIMPLE, show_header=False)
         table.add_column()
@@ -526,10 +526,9 @@ class Chaos:
         if not verdict.calls:
             console.print("inconclusive: no request was sent", style="red")
         elif not verdict.is_conclusive:
-            console.print(
-                f"inconclusive: more than {history.MAX_UNKNOWN:.0%} of requests received no reply",
-                style="red",
-            )
+            share = f"{recorded_calls.MAX_UNKNOWN:.0%}"
+            text = f"inconclusive: more than {share} of requests received no reply"
+            console.print(text, style="red")
 
 
 def stop_nodes(cluster: LocalCluster) -> list[str]:
@@ -561,7 +560,7 @@ def _hash(entries: list[Entry]) -> str:
 def run(minutes: float, console: Console) -> bool:
     """Run `raftd chaos` and return whether it passed.
 
-    On failure, keep the data directories and the recorded history. Raises LocalError.
+    On failure, keep the data directories and the recorded calls. Raises LocalError.
     """
     logging.getLogger("raftd.client").setLevel(logging.ERROR)  # outages are expected
     directory = Path(mkdtemp(prefix="raftd-chaos-"))
@@ -570,7 +569,7 @@ def run(minutes: float, console: Console) -> bool:
         keep = not Chaos(minutes, console, directory).run()
         if keep:
             console.print(
-                f"the node data and the recorded history are in {directory}",
+                f"the node data and the recorded calls are in {directory}",
                 highlight=False,
                 soft_wrap=True,
             )

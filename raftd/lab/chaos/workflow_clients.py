@@ -16,16 +16,16 @@ from itertools import count
 from random import Random
 
 from raftd.client import Client, Job, NotFound, Successor
-from raftd.client.url import HostPort
 from raftd.lab.chaos.workflow_checks import AttemptRecord, ParentRecord, SeriesRecord, check
 from raftd.lab.chaos.workload import ThreadedWorkload, perform
+from raftd.protocol.connection.url import HostPort
 
 _ORDERED, _LIMITED = "workflows.ordered", "workflows.limited"
 _PARENTS, _STEPS, _REPLACED = "workflows.parents", "workflows.steps", "workflows.replaced"
 _TUBES = (_ORDERED, _LIMITED, _PARENTS, _STEPS, _REPLACED)
 _GROUP_LIMIT = 2
 _POLICIES: dict[str, dict[str, object]] = {
-    _ORDERED: {"ordered": True, "backoff": [0.05]},
+    _ORDERED: {"ordered": True, "on_dead": "continue", "backoff": [0.05]},
     _LIMITED: {"group_concurrency": _GROUP_LIMIT},
 }
 _GROUPS = 2

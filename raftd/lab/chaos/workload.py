@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterable
 from typing import Any, Literal
 
 from raftd.client import Client, LostReservation, NotFound, OutcomeUnknown, TimedOut, Unreachable
-from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
 from raftd.lab.chaos.python_clients import RecordedCore
-from raftd.lab.sim.checks.history import RecordedCall
+from raftd.lab.sim.checks.recorded_calls import RecordedCall
+from raftd.protocol.connection.url import HostPort
 
 _TIMEOUT_S = 6.0
 JOIN_TIMEOUT_S = 60.0

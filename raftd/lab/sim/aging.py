@@ -8,22 +8,22 @@ from __future__ import annotations
 
 from random import Random
 
-from raftd.jobs.machine import StateMachine
-from raftd.jobs.snapshot.write import dump
 from raftd.lab.sim.model.queue import Model
 from raftd.lab.sim.plan import SimOptions
 from raftd.raft.messages import Configuration
 from raftd.raft.ready import Base
-from raftd.storage.filesystem import FileSystem, write_and_sync
-from raftd.storage.segment_format import new_id
-from raftd.storage.snapshots import Meta, encode, snapshot_path
-from raftd.storage.vote import Identity, VoteFile
+from raftd.server.jobs.machine import StateMachine
+from raftd.server.jobs.snapshot.write import dump
+from raftd.server.storage.filesystem import FileSystem, write_and_sync
+from raftd.server.storage.segment_format import new_id
+from raftd.server.storage.snapshots import Meta, encode, snapshot_path
+from raftd.server.storage.vote import Identity, VoteFile
 
 #: How long the machines have been running: ten years.
 UPTIME_S = 10 * 365 * 86_400
 
 
-class AgedHistory:
+class AgedState:
     """The past of a cluster with `options.age`, which ended at log time `now_ms`."""
 
     def __init__(self, options: SimOptions, now_ms: int) -> None:

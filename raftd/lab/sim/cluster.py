@@ -10,12 +10,7 @@ from random import Random
 
 import msgspec
 
-from raftd.jobs.work_budget import COSTS
-from raftd.lab.sim.environment.disk import Disk, Keep, keep_nothing
-from raftd.lab.sim.environment.network import NetworkConditions, SimNetwork
-from raftd.lab.sim.environment.process import Process, World
-from raftd.lab.sim.environment.scheduler import Scheduler
-from raftd.limits import (
+from raftd.common.limits import (
     ELECTION_TIMEOUT_MS,
     HEARTBEAT_MS,
     LIMITS,
@@ -24,9 +19,14 @@ from raftd.limits import (
     SNAPSHOT_LOG_BYTES,
     Limits,
 )
-from raftd.node.config import NodeConfig
-from raftd.node.node import Node
-from raftd.schema.commands import Settings
+from raftd.lab.sim.environment.disk import Disk, Keep, keep_nothing
+from raftd.lab.sim.environment.network import NetworkConditions, SimNetwork
+from raftd.lab.sim.environment.process import Process, World
+from raftd.lab.sim.environment.scheduler import Scheduler
+from raftd.protocol.schema.commands import Settings
+from raftd.server.jobs.work_budget import COSTS
+from raftd.server.node.config import NodeConfig
+from raftd.server.node.node import Node
 
 WALL_S = 1_700_000_000.0
 _LATENCY_US = 500

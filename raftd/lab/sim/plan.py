@@ -13,10 +13,10 @@ from typing import Any, Literal
 
 import msgspec
 
-from raftd.jobs.work_budget import COSTS, Costs
+from raftd.common.limits import MAX_JOB_BYTES
 from raftd.lab.sim.environment.network import NetworkConditions
-from raftd.limits import MAX_JOB_BYTES
-from raftd.schema.levels import FEATURE_LEVEL
+from raftd.protocol.schema.levels import FEATURE_LEVEL
+from raftd.server.jobs.work_budget import COSTS, Costs
 
 #: Duration of the fault phase in milliseconds, and number of client requests during that time.
 FAULT_MS = 20_000

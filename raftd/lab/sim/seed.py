@@ -27,7 +27,7 @@ from raftd.lab.sim.simulation import Simulation
 class SeedOutcome(msgspec.Struct):
     """The result of running a seed. `violation` is empty if all checks passed.
 
-    `unknown` is the number of unanswered calls. If it exceeds 20% of all calls, the history check
+    `unknown` is the number of unanswered calls. If it exceeds 20% of all calls, the check of calls
     is inconclusive, but the other checks are still valid.
     """
 

@@ -7,9 +7,10 @@ from random import Random
 
 import msgspec
 
-from raftd.errors import StorageError, TooOld
-from raftd.lab.sim.aging import UPTIME_S, AgedHistory
-from raftd.lab.sim.checks import Checks, Violation, history
+from raftd.common.errors import StorageError, TooOld
+from raftd.common.limits import MIN_FREE_DISK_BYTES, TICK_MS, Limits
+from raftd.lab.sim.aging import UPTIME_S, AgedState
+from raftd.lab.sim.checks import Checks, Violation, recorded_calls
 from raftd.lab.sim.checks.durability import check_message, write_completed
 from raftd.lab.sim.checks.log_time import LogTimeCheck
 from raftd.lab.sim.checks.states import compare_states
@@ -25,12 +26,11 @@ from raftd.lab.sim.environment.scheduler import US_PER_MS
 from raftd.lab.sim.model.queue import Model
 from raftd.lab.sim.plan import BUDGETS, SimOptions
 from raftd.lab.sim.traced import RunTotals, TracedWorld
-from raftd.limits import MIN_FREE_DISK_BYTES, TICK_MS, Limits
-from raftd.node.config import NodeConfig
-from raftd.node.wall_clock import BootClock
+from raftd.protocol.schema.commands import Settings
+from raftd.protocol.wire.peer import PeerMessage
 from raftd.raft.ready import NO_BASE, Persist
-from raftd.schema.commands import Settings
-from raftd.wire.peer import PeerMessage
+from raftd.server.node.config import NodeConfig
+from raftd.server.node.wall_clock import BootClock
 
 _CLUSTER = "sim"
 _WALL_S = 1_700_000_000.0
@@ -59,20 +59,20 @@ class Simulation(TracedWorld):
             "reply_units": self.costs.entry // 2,
         }
         self._limits = msgspec.convert({**iteration_limits, **options.limits}, Limits)
-        self._history = AgedHistory(options, int(_WALL_S * 1000)) if options.age else None
+        self._aged = AgedState(options, int(_WALL_S * 1000)) if options.age else None
         self.checks = Checks(
             self.disks,
             self.nodes,
             max(1, options.election_timeout_ms // TICK_MS),
             self.costs,
             self.create_model(),
-            self._history.base if self._history is not None else NO_BASE,
+            self._aged.base if self._aged is not None else NO_BASE,
         )
-        if self._history is not None:
+        if self._aged is not None:
             self.uptime_s = UPTIME_S
-            self.checks.digests[self._history.base.index] = self._history.machine.digest()
+            self.checks.digests[self._aged.base.index] = self._aged.machine.digest()
             for node in self.nodes:
-                self._history.write_directory(self.disks[node], f"data/{node}", node, _CLUSTER)
+                self._aged.write_directory(self.disks[node], f"data/{node}", node, _CLUSTER)
         self.network = SimNetwork(self.scheduler, self.random, options.conditions, self)
         self.running: dict[int, Process] = {}
         #: Known job IDs, shared by all clients.
@@ -129,7 +129,7 @@ class Simulation(TracedWorld):
     # -- state --------------------------------------------------------------------------------
 
     @property
-    def calls(self) -> list[history.RecordedCall]:
+    def calls(self) -> list[recorded_calls.RecordedCall]:
         calls = [call for client in self.clients for call in client.calls]
         return calls + [call for session in self.sessions for call in session.calls]
 
@@ -142,8 +142,8 @@ class Simulation(TracedWorld):
     def create_model(self) -> Model:
         """Return a model in the state in which the cluster starts."""
         model = Model(msgspec.structs.asdict(self.costs))
-        if self._history is not None:
-            self._history.age_model(model)
+        if self._aged is not None:
+            self._aged.age_model(model)
         return model
 
     def leader(self) -> int | None:

@@ -9,11 +9,11 @@ from hashlib import blake2b
 from random import Random
 from typing import NamedTuple
 
+from raftd.common.limits import TICK_MS
 from raftd.lab.sim.checks import Violation
 from raftd.lab.sim.environment.process import World
 from raftd.lab.sim.environment.scheduler import US_PER_MS, Scheduler
 from raftd.lab.sim.plan import SimOptions
-from raftd.limits import TICK_MS
 
 
 class RunTotals(NamedTuple):

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from secrets import randbits, token_hex
 
-from raftd.system import process_trees
-from raftd.system.process_trees import ProcessTree, kill_trees, terminate_trees
+from raftd.common.system import process_trees
+from raftd.common.system.process_trees import ProcessTree, kill_trees, terminate_trees
 
 #: Number of random bits in a resource limit that serves as a marker. The next bit is set.
 _LIMIT_BITS = 61

@@ -21,8 +21,8 @@ from msgspec.structs import asdict
 from raftd.client import AsyncJob, PolicyDocument, internal
 from raftd.client.brokers.policy_reader import request_policy
 from raftd.client.calls.tracing import current_headers
-from raftd.limits import MAX_JOB_BYTES_CEILING, MAX_TRACEBACK_LENGTH
-from raftd.system.process_trees import MARKER, ProcessTree
+from raftd.common.limits import MAX_JOB_BYTES_CEILING, MAX_TRACEBACK_LENGTH
+from raftd.common.system.process_trees import MARKER, ProcessTree
 from raftd.work.commands.guard import Guard
 from raftd.work.control import start_daemon
 from raftd.work.outcome import CommandFailed
@@ -63,16 +63,18 @@ class CommandRunner:
         request_policy(internal.find_client(job), job.tube, reply.set_result)
         await asyncio.wait([asyncio.wrap_future(reply)], timeout=_POLICY_TIMEOUT_S)
         policy = reply.result() if reply.done() else None
-        may_retain = policy is None or policy.retain_s is not None
+        may_retain = policy is None or policy.retain_s != 0
         with self._guard.watch() as tree:
             process = await self._run(job, tree, may_retain)
         process.closing = asyncio.create_task(process.close_at_exit())
-        with suppress(asyncio.CancelledError):  # only the exit status counts now
+        try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_OUTPUT_TIMEOUT_S):
                     await process.closed.wait()
             for copied in list(process.copied.values()):
                 await copied.wait()
+        except asyncio.CancelledError:  # the command has exited, so only its status counts
+            cast(asyncio.Task[object], asyncio.current_task()).uncancel()
         if process.status:
             raise self._describe_failure(process)
         return bytes(process.output) or None
@@ -147,8 +149,8 @@ def _build_environment(job: AsyncJob) -> dict[str, str]:
         "RAFTD_JOB_TOKEN": str(job.token),
         "RAFTD_TUBE": job.tube,
         "RAFTD_ATTEMPTS": str(job.attempts),
-        "RAFTD_IS_LAST_ATTEMPT": {True: "true", False: "false", None: ""}[job.is_last_attempt],
-        "RAFTD_CREATED_AT": job.created_at.isoformat("T", "milliseconds") if job.created_at else "",
+        "RAFTD_IS_LAST_ATTEMPT": "true" if job.is_last_attempt else "false",
+        "RAFTD_CREATED_AT": job.created_at.isoformat("T", "milliseconds"),
         "RAFTD_GROUP": job.group.replace("\0", "\ufffd"),
         "RAFTD_PARENT": str(job.parent),
         "RAFTD_CHILDREN": json.dumps(job.children and asdict(job.children)),

@@ -1,6 +1,6 @@
 """The setup and the connections of Django, for functions that use it outside of a request.
 
-This module imports Django only after the application has done so.
+This module imports Django only if the application uses it.
 """
 
 from __future__ import annotations
@@ -9,43 +9,57 @@ import os
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import suppress
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import cache
 from importlib import import_module
+from importlib.util import find_spec
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import click
 
-T = TypeVar("T")
+from raftd.client.calls.attempts import current_attempt
+from raftd.work.outcome import FunctionAttempt
+from raftd.work.runners.interruption import JobInterrupted
+
+_SETTINGS = "DJANGO_SETTINGS_MODULE"
 
 #: The cache backends of each thread, by their aliases.
 _caches: WeakKeyDictionary[threading.Thread, dict[str, object]] = WeakKeyDictionary()
+#: The attempt that has begun the open transaction of a connection that jobs share.
+_owners: WeakKeyDictionary[Any, FunctionAttempt] = WeakKeyDictionary()
 
 
 def import_with_setup(name: str) -> ModuleType:
-    """Import a module. If that fails because Django is not set up, set it up and try again."""
+    """Import a module, and set Django up if the environment names its settings."""
+    _set_up()
     try:
-        return import_module(name)
+        module = import_module(name)
     except Exception as error:  # Django's classes exist only if the module has imported Django
-        if (exceptions := sys.modules.get("django.core.exceptions")) is None:
+        exceptions = sys.modules.get("django.core.exceptions")
+        if exceptions is None or not (
+            isinstance(error, exceptions.AppRegistryNotReady)
+            or (isinstance(error, exceptions.ImproperlyConfigured) and not _is_configured())
+        ):
             raise
-        if isinstance(error, exceptions.ImproperlyConfigured) and not _has_settings():
-            raise click.UsageError(
-                f"cannot import {name!r}: it uses Django, but DJANGO_SETTINGS_MODULE is not set; "
-                "set it as in your manage.py, such as DJANGO_SETTINGS_MODULE=mysite.settings"
-            ) from None
-        if not isinstance(error, exceptions.AppRegistryNotReady):
-            raise
-    sys.modules["django"].setup()
-    return import_module(name)
+        # A second import would lose the tasks that the first has declared in other modules.
+        raise click.UsageError(
+            f"cannot import {name!r}: it uses Django, but {_SETTINGS} is not set in the worker's "
+            f"environment; set it as in your manage.py, such as {_SETTINGS}=mysite.settings"
+        ) from None
+    _set_up()  # the module can have set the variable
+    return module
 
 
-def _has_settings() -> bool:
-    return bool(os.environ.get("DJANGO_SETTINGS_MODULE")) or is_configured()
+def _set_up() -> None:
+    is_used = os.environ.get(_SETTINGS) and find_spec("django") is not None
+    if is_used and not import_module("django.apps").apps.ready:
+        import_module("django").setup()
 
 
-def is_configured() -> bool:
+def _is_configured() -> bool:
     """Return whether the application has loaded Django's settings."""
     if "django.conf" not in sys.modules:
         return False
@@ -53,33 +67,84 @@ def is_configured() -> bool:
     return settings is not None and bool(settings.configured)
 
 
-def call_with_connections(
-    call: Callable[[], T], is_only_thread: bool, is_shared: bool = False
-) -> T:
-    """Call a function with the caches of this thread, and then close its failed connections.
+def manage_connections(is_only_thread: bool, is_shared: bool) -> AbstractContextManager[None]:
+    """Return the block around a call that may use Django. This is a `CallHook`."""
+    if not _is_configured():
+        return nullcontext()
+    _watch_asgiref()
+    return _Connections(is_only_thread, is_shared)
 
-    Django keeps a database connection in its thread, and replaces a broken one only at the end of a
-    request. In a thread that `is_shared`, other running jobs can hold locks through the connection,
-    so it is closed only if it no longer works. One of several threads also returns its pooled
-    connections, because the other threads would wait for them.
+
+@cache
+def _watch_asgiref() -> None:
+    """Manage the thread of `sync_to_async` too, which a function can reach with `asyncio.run`."""
+    executor = import_module("asgiref.sync").SyncToAsync.single_thread_executor
+    submit_unwatched = executor.submit
+
+    def submit(function: Callable[..., object], /, *args: Any, **kwargs: Any) -> Future[object]:
+        connections = _Connections(is_only_thread=True, is_shared=True)
+
+        def call() -> object:
+            with connections:
+                return function(*args, **kwargs)
+
+        future: Future[object] = submit_unwatched(call)
+        return future
+
+    executor.submit = submit
+
+
+class _Connections:
+    """A block that has the caches of its thread, and then closes the connections that are unsafe.
+
+    Django keeps a database connection in its thread, and replaces it only at the end of a request.
+    A later job must not inherit one that is broken, or on which its queries would not commit.
+
+    In a thread that `is_shared`, other running jobs can hold locks through the connection, so it is
+    closed only if it no longer works, or if the job with its transaction has ended. One of several
+    threads also returns its pooled connections, because the other threads would wait for them.
     """
-    _restore_caches()
-    # A job would otherwise fail again in each thread whose connection has been dropped.
-    for connection in () if is_shared else _list_connections():
-        if connection.autocommit:  # the check must not begin a transaction
-            connection.health_check_enabled, connection.health_check_done = True, False
-    try:
-        return call()
-    finally:
+
+    def __init__(self, is_only_thread: bool, is_shared: bool) -> None:
+        self._is_only_thread = is_only_thread
+        self._is_shared = is_shared
+        self._attempt = current_attempt.get()
+
+    def __enter__(self) -> None:
+        _restore_caches()
         for connection in _list_connections():
-            with suppress(Exception):  # Django discards the connection even if this fails
+            if (owner := _owners.get(connection)) and owner.has_ended:
+                _discard(connection)
+            elif connection.autocommit and not self._is_shared:  # a check would begin a transaction
+                # A job would otherwise fail again in each thread whose connection has been dropped.
+                connection.health_check_enabled, connection.health_check_done = True, False
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        for connection in _list_connections():
+            with suppress(Exception):  # Django discards the connection even if `close` fails
                 if connection.connection is None:
                     continue
+                if kind is JobInterrupted or not (connection.autocommit or self._is_shared):
+                    _discard(connection)  # an interruption can leave a driver in any state
+                    continue
+                if connection.autocommit:
+                    _owners.pop(connection, None)
+                elif isinstance(self._attempt, FunctionAttempt):
+                    _owners.setdefault(connection, self._attempt)
                 is_broken = connection.errors_occurred and not (
-                    is_shared and _is_healthy(connection)
+                    self._is_shared and _is_healthy(connection)
                 )
-                if is_broken or (not is_only_thread and getattr(connection, "pool", None)):
+                if is_broken or (not self._is_only_thread and getattr(connection, "pool", None)):
                     connection.close()
+
+
+def _discard(connection: Any) -> None:
+    """Close a connection, which rolls its transaction back."""
+    _owners.pop(connection, None)
+    with suppress(Exception):  # Django discards the connection even if this fails
+        connection.close()
+    if connection.in_atomic_block:  # it would not reconnect before the end of the block
+        del sys.modules["django.db"].connections[connection.alias]
 
 
 def _list_connections() -> list[Any]:

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from http import HTTPStatus
 
-from raftd.errors import CommandRefused
+from raftd.common.errors import CommandRefused
 
 #: Number of open connections above which the oldest is closed, so that idle ones block no probe.
 _MAX_CONNECTIONS = 32

@@ -18,7 +18,7 @@ from raftd.client import Children, Client, Job, JobInfo, Refused, internal
 from raftd.client.brokers.policy_reader import find_unreadable, read_policy
 from raftd.client.calls import jobs as job_calls
 from raftd.client.calls.rights import read_rights
-from raftd.limits import MAX_GROUPS_LISTED
+from raftd.common.limits import MAX_GROUPS_LISTED
 from raftd.work.options import log
 from raftd.work.reserving.postponed_jobs import PostponedJobs
 from raftd.work.reserving.rotation import split_tubes
@@ -50,7 +50,7 @@ class DependentJobs:
             try:
                 if description := self._find_in(tube):
                     return description
-            except Refused:  # the user may not read the tube, or the cluster is too old
+            except Refused:  # the user may not read the tube
                 self._tubes.remove(tube)
         return ""
 

@@ -18,7 +18,7 @@ from contextlib import suppress
 from struct import Struct
 
 from raftd.client import Client, JobInfo, Refused
-from raftd.system.files import create_unnamed
+from raftd.common.system.files import create_unnamed
 
 #: An event is the id of a postponed job, `_NEW_ROUND` or `_PROGRESS`.
 _EVENT = Struct("Q")

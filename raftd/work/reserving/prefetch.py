@@ -17,7 +17,7 @@ from raftd.client import Client, PolicyDocument, internal
 from raftd.client.brokers.policy_reader import request_policy
 from raftd.client.core.core import Core
 from raftd.client.core.reservations import Subscription
-from raftd.limits import MAX_CREDIT
+from raftd.common.limits import MAX_CREDIT
 from raftd.work.outcome import Attempt
 
 #: Seconds for which the prefetched jobs may occupy the handlers. Longer jobs are not prefetched.
@@ -137,7 +137,7 @@ class Prefetcher:
         if not subscription.id or not subscription.prefetch:
             return
         has_earlier_jobs = core.has_earlier_jobs(subscription)
-        if count and (has_earlier_jobs or not core.spares_prefetched or self._limits.exist(now_s)):
+        if count and (has_earlier_jobs or self._limits.exist(now_s)):
             count = 0
         # The client raises the concurrency if finished jobs stay reserved, as at the memory limit.
         is_backed_up = window.is_open and subscription.concurrency > self._concurrency

@@ -22,7 +22,7 @@ from itertools import islice
 from raftd.client import Client, Jobs, internal
 from raftd.client.calls import tubes as tube_calls
 from raftd.client.errors import CONNECTION_ERRORS
-from raftd.limits import MAX_SESSION_TUBES, MAX_TUBES_PER_REQUEST
+from raftd.common.limits import MAX_SESSION_TUBES, MAX_TUBES_PER_REQUEST
 from raftd.work.control import start_daemon
 from raftd.work.options import REPORT_TIMEOUT_S, WorkOptions
 

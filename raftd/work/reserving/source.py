@@ -12,8 +12,8 @@ from math import inf
 from raftd.client import Client, Job, Jobs, internal
 from raftd.client.core.core import Core
 from raftd.client.core.reservations import Subscription
-from raftd.limits import MAX_TUBES_PER_REQUEST
-from raftd.system.memory import measure_own_peak_bytes
+from raftd.common.limits import MAX_TUBES_PER_REQUEST
+from raftd.common.system.memory import measure_own_peak_bytes
 from raftd.work.control import CHECK_INTERVAL_S, start_daemon
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import WorkOptions, log

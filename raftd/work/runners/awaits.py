@@ -1,9 +1,10 @@
-"""Detect a missing `await` that would lose a job or an outcome. Python only prints a warning."""
+"""Detect a missing `await`, or a failed background put. Python only prints a warning for them."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
 from contextvars import ContextVar
 from functools import partial
 from inspect import CORO_CREATED, getcoroutinestate
@@ -19,12 +20,30 @@ _START_ITERATIONS = 10
 class _Call(NamedTuple):
     coroutine: _Coroutine
     error: str
-    #: Whether a background task may run the call. The worker must see the outcome of any other.
+    #: Whether the call is a put, which a background task may run.
     can_start_later: bool
 
 
-#: The calls that a function has not started, by arbitrary keys.
-Unawaited = dict[object, _Call]
+class Unawaited(dict[object, _Call]):
+    """The calls that a function has not started, by arbitrary keys, and its background puts."""
+
+    def __init__(self) -> None:
+        #: For each put that is running, a future for its end. It can run in another thread's loop.
+        self.puts: set[Future[None]] = set()
+        #: The tasks in which a put has failed.
+        self.failed_tasks: set[asyncio.Task[Any]] = set()
+
+    async def run_put(self, put: Callable[[], _Coroutine]) -> Any:
+        self.puts.add(ended := Future[None]())
+        try:
+            return await put()
+        except Exception:
+            self.failed_tasks.update(filter(None, [asyncio.current_task()]))
+            raise
+        finally:
+            self.puts.remove(ended)
+            ended.set_result(None)
+
 
 unawaited: ContextVar[Unawaited | None] = ContextVar("raftd_unawaited", default=None)
 
@@ -69,7 +88,7 @@ def watch(
 
     async def run() -> Any:
         del pending[call]
-        return await call()
+        return await (pending.run_put(call) if can_start_later else call())
 
     error = f"{name}() was called without `await`, so it had no effect; {advice}"
     pending[call] = _Call(run(), error, can_start_later)
@@ -81,11 +100,26 @@ def _list_unstarted(pending: Unawaited) -> list[_Call]:
     return [call for call in calls if getcoroutinestate(call.coroutine) == CORO_CREATED]
 
 
-async def let_tasks_start(pending: Unawaited) -> None:
-    """Let background tasks start the calls that a function has passed to them.
+async def finish_background_puts() -> None:
+    """Wait for the puts that the running function has passed to other tasks.
 
-    Their requests then precede the end of the job, which could complete the job's parent.
+    Raise the error of a put, unless its task has caught it, or the function has already seen it.
     """
+    if (pending := unawaited.get()) is None or not (
+        pending or pending.puts or pending.failed_tasks
+    ):
+        return
+    seen = {task for task in pending.failed_tasks if task.done() and not task._log_traceback}
+    await _let_tasks_start(pending)
+    while puts := pending.puts.copy():
+        await asyncio.wait(list(map(asyncio.wrap_future, puts)))
+        await _let_tasks_start(pending)
+    for task in pending.failed_tasks - seen:
+        if task.done() and not task.cancelled() and (error := task.exception()):
+            raise error
+
+
+async def _let_tasks_start(pending: Unawaited) -> None:
     for _ in range(_START_ITERATIONS):
         unstarted = _list_unstarted(pending)
         if not unstarted or not all(call.can_start_later for call in unstarted):

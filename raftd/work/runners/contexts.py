@@ -2,19 +2,33 @@
 
 from __future__ import annotations
 
+import dataclasses
 import decimal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import Context, ContextVar, copy_context
 from copy import copy
+from datetime import date, time, timedelta, tzinfo
+from enum import Enum
+from ipaddress import IPv4Address, IPv6Address
+from numbers import Number
+from pathlib import PurePath
+from types import NoneType
 from typing import Any, TypeVar
+from uuid import UUID
+
+import msgspec
 
 T = TypeVar("T")
 
 #: The modules and names of the classes that libraries keep in a context variable, and then change
 #: in place. A copy of the context would share these objects with all other jobs.
 _COPIED_CLASSES = (("decimal", "Context"), ("sentry_sdk", "Scope"))
+_IMMUTABLE_CLASSES = (
+    *(NoneType, str, bytes, Number, range, Enum, UUID, PurePath, IPv4Address, IPv6Address),
+    *(date, time, timedelta, tzinfo),
+)
 
 
 def _list_copied_classes() -> tuple[type, ...]:
@@ -38,8 +52,20 @@ def _list_portable(context: Context) -> list[tuple[ContextVar[Any], object]]:
 
 
 def _is_immutable(value: object) -> bool:
-    """Return whether a value has a hash of its content, as a string or a frozen dataclass does."""
-    return value is None or type(value).__hash__ not in (None, object.__hash__)
+    """Return whether no part of a value can change. A hash does not show that: a model has one."""
+    kind: Any = type(value)  # `isinstance` would evaluate a lazy object
+    if issubclass(kind, _IMMUTABLE_CLASSES):
+        return True
+    parts: Any = value
+    if hasattr(kind, "__dataclass_params__") and kind.__dataclass_params__.frozen:
+        parts = [getattr(value, field.name, None) for field in dataclasses.fields(kind)]
+    elif issubclass(kind, msgspec.Struct) and kind.__struct_config__.frozen:
+        parts = msgspec.structs.astuple(parts)
+    elif hasattr(kind, "__pydantic_fields_set__") and kind.model_config.get("frozen"):
+        parts = vars(value).values()
+    elif not issubclass(kind, tuple | frozenset):
+        return False
+    return all(map(_is_immutable, parts))
 
 
 class WorkerContext:

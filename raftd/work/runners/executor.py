@@ -1,8 +1,8 @@
 """The calls that tasks run in thread pools. Cancelling a task does not end its threads.
 
 A call is a *leftover* if its attempt has ended, or if its task has stopped waiting for it. The
-worker abandons the leftovers of an attempt that it stops. It abandons other leftovers only if they
-block a job, because a function may start a call in the background.
+worker stops the calls of an attempt together with its task. It abandons other leftovers only if
+they block a job, because a function may start a call in the background.
 """
 
 from __future__ import annotations
@@ -11,27 +11,29 @@ import asyncio
 import os
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from concurrent import futures
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextvars import Context, copy_context
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeGuard
 
 from raftd.client import Job
 from raftd.client.calls.attempts import current_attempt
 from raftd.work.control import CHECK_INTERVAL_S
-from raftd.work.integrations import django_support
-from raftd.work.options import log
+from raftd.work.options import CallHook, log, no_hook
 from raftd.work.outcome import Attempt, FunctionAttempt
 from raftd.work.runners.contexts import call_with_variables
-from raftd.work.stuck_calls import MAX_ABANDONED, AbandonedCalls, format_stack
+from raftd.work.runners.interruption import InterruptibleCall
+from raftd.work.stuck_calls import format_stack
 
 #: A subclass of ThreadPoolExecutor in Python 3.14 that pickles its calls, like a process pool.
 _INTERPRETER_POOL = getattr(futures, "InterpreterPoolExecutor", ())
 #: Seconds for which a background call may block jobs, if the stop timeout is shorter.
 _BACKGROUND_TIMEOUT_S = 60.0
+#: Number of threads in the default pool for leftovers.
+_SPARE_THREADS = 16
 
 
 @dataclass(eq=False)
@@ -42,13 +44,12 @@ class _Call:
     is_unwanted: bool = False
     #: Seconds for which it has run while unwanted, or has blocked jobs as a background call.
     overrun_s: float = 0.0
-    #: Whether it is left to `abandon_threads`, because the stop timeout of its attempt runs.
-    is_stopping: bool = False
     is_abandoned: bool = False
+    thread_call: InterruptibleCall = field(default_factory=InterruptibleCall)
 
     def is_overdue(self, timeout_s: float) -> bool:
         limit_s = timeout_s if self.is_unwanted else max(timeout_s, _BACKGROUND_TIMEOUT_S)
-        return self.is_abandoned or (self.overrun_s >= limit_s and not self.is_stopping)
+        return self.is_abandoned or self.overrun_s >= limit_s
 
 
 def runs_threads(pool: object) -> TypeGuard[ThreadPoolExecutor]:
@@ -66,12 +67,15 @@ class PoolCalls:
     """The calls of `loop.run_in_executor`, which `asyncio.to_thread` and asgiref use too.
 
     Unlike in asyncio, the call of a job sees the job's context variables, such as `current_job`.
-    The loop receives a default pool with spare threads for abandoned calls.
+    The loop receives a default pool with spare threads for leftovers.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, concurrency: int) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, concurrency: int, hook: CallHook = no_hook
+    ) -> None:
+        self._hook = hook
         size = max(concurrency, min(32, (os.cpu_count() or 1) + 4))  # at least asyncio's default
-        self._default = ThreadPoolExecutor(size + MAX_ABANDONED, thread_name_prefix="asyncio")
+        self._default = ThreadPoolExecutor(size + _SPARE_THREADS, thread_name_prefix="asyncio")
         self._running: dict[threading.Thread, _Call] = {}
         self._awaited: dict[asyncio.Future[object], _Call] = {}
         self._loop, self._submit = loop, loop.run_in_executor
@@ -100,44 +104,50 @@ class PoolCalls:
     def _future_done(self, future: asyncio.Future[object]) -> None:
         self._awaited.pop(future).is_unwanted |= future.cancelled()
 
-    def attempt_stopped(self, attempt: Attempt) -> None:
-        for call in self._running.copy().values():
-            call.is_stopping |= call.job is attempt.job
-
     def attempt_failed(self, attempt: Attempt) -> None:
         for call in self._awaited.values():
             call.is_unwanted |= call.job is attempt.job
 
     def _run(self, call: _Call, context: Context, function: Callable[[], object]) -> object:
-        if django_support.is_configured():
+        def run() -> object:
             is_only = call.pool._max_workers == 1  # as the thread of `sync_to_async` is
-            function = partial(
-                django_support.call_with_connections, function, is_only, is_shared=is_only
-            )
+            with self._hook(is_only, is_only):
+                return call.thread_call.run(function)
+
         self._running[threading.current_thread()] = call
         try:
-            return function() if call.job is None else call_with_variables(context, function)
+            return run() if call.job is None else call_with_variables(context, run)
         except StopIteration as error:  # in Python 3.11, the awaiting task would wait forever
             raise RuntimeError("the function raised StopIteration") from error
         finally:
             del self._running[threading.current_thread()]
 
-    def abandon_threads(self, attempt: Attempt, abandoned: AbandonedCalls) -> None:
-        """Add the threads that are running a call for `attempt` to `abandoned`."""
-        for thread, call in self._running.copy().items():
-            if call.job is attempt.job and not call.is_abandoned:
-                call.is_abandoned = True
-                abandoned.add(attempt, thread, partial(self._runs, thread, call))
+    def find_threads(self, job: Job) -> list[threading.Thread]:
+        """Return the threads that are running a call for `job`."""
+        return [thread for thread, call in self._running.copy().items() if call.job is job]
 
-    def abandon_leftovers(self, jobs: set[Job], timeout_s: float) -> None:
+    def interrupt_threads(self, job: Job) -> None:
+        for call in self._running.copy().values():
+            if call.job is job:
+                call.thread_call.interrupt()
+
+    def abandon_threads(self, job: Job) -> None:
+        for call in self._running.copy().values():
+            call.is_abandoned |= call.job is job
+
+    def abandon_leftovers(
+        self, jobs: set[Job], timeout_s: float, stopping: Container[Job | None] = ()
+    ) -> None:
         """Abandon the leftovers of each pool that the running `jobs` need, if all are overdue.
 
-        Call this method at each periodic check, which is its clock.
+        Call this method at each periodic check, which is its clock. The calls of `stopping` jobs
+        are left to their stop timeout.
         """
         leftovers = {
             thread: call
             for thread, call in self._running.copy().items()
-            if call.is_unwanted or (call.job is not None and call.job not in jobs)
+            if call.job not in stopping
+            and (call.is_unwanted or (call.job is not None and call.job not in jobs))
         }
         needed = {call.pool for call in self._awaited.copy().values() if call.job in jobs}
         blocking = needed & _find_full_pools(leftovers.values())
@@ -162,6 +172,3 @@ class PoolCalls:
         """Return the jobs whose tasks are waiting for a stuck pool."""
         pools = self.find_stuck_pools()
         return [call.job for call in self._awaited.copy().values() if call.pool in pools]
-
-    def _runs(self, thread: threading.Thread, call: _Call) -> bool:
-        return self._running.get(thread) is call

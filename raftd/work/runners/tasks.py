@@ -10,25 +10,30 @@ from contextvars import copy_context
 from functools import partial
 
 from raftd.client.verdicts import Snooze
-from raftd.errors import RaftdError
+from raftd.common.errors import RaftdError
 from raftd.work.bridge import BridgedJob
 from raftd.work.control import start_daemon
 from raftd.work.lifecycle import Lifecycle, Phase
-from raftd.work.options import EXIT_TIMEOUT_S, Functions, exit_later, is_async
+from raftd.work.options import EXIT_TIMEOUT_S, CallHook, Functions, exit_later, is_async
 from raftd.work.outcome import Attempt
 from raftd.work.runners.contexts import WorkerContext
 from raftd.work.runners.executor import PoolCalls
+from raftd.work.runners.interruption import UNWIND_TIMEOUT_S
 from raftd.work.runners.watchdog import Watchdog
 
-#: Seconds that a task has to end after it was cancelled for the second time.
-_ABANDON_DELAY_S = 1.0
+#: Seconds between checks whether the threads of a stopped task have ended.
+_THREAD_POLL_S = 0.05
 
 
 class TaskRunner:
     """A task in `loop` for each job. Other threads call the public methods."""
 
     def __init__(
-        self, lifecycle: Lifecycle, functions: Functions, loop: asyncio.AbstractEventLoop
+        self,
+        lifecycle: Lifecycle,
+        functions: Functions,
+        loop: asyncio.AbstractEventLoop,
+        hook: CallHook,
     ) -> None:
         self._lifecycle = lifecycle
         self._functions = functions
@@ -39,7 +44,7 @@ class TaskRunner:
         self._thread_id = threading.get_ident()
         self._is_exiting = self._is_take_pending = False
         self.watchdog = Watchdog(loop, lifecycle, all(map(is_async, functions.values())))
-        self._pool_calls = PoolCalls(loop, lifecycle.options.concurrency)
+        self._pool_calls = PoolCalls(loop, lifecycle.options.concurrency, hook)
 
     @property
     def has_stuck_calls(self) -> bool:
@@ -64,26 +69,33 @@ class TaskRunner:
         lifecycle, calls = self._lifecycle, self._pool_calls
         if not self.watchdog.is_blocked:  # a call can be waiting for the loop
             jobs = {attempt.job for attempt in lifecycle.find(Phase.RUNNING, Phase.STOPPING)}
-            calls.abandon_leftovers(jobs, lifecycle.options.stop_timeout_s + _ABANDON_DELAY_S)
+            stopping = {attempt.job for attempt in lifecycle.find(Phase.STOPPING, Phase.STUCK)}
+            timeout_s = lifecycle.options.stop_timeout_s + UNWIND_TIMEOUT_S
+            calls.abandon_leftovers(jobs, timeout_s, stopping)
         if not calls.find_stuck_pools():
             return
-        lifecycle.abandoned.request_restart("all threads of an executor are stuck")
+        lifecycle.request_restart("all threads of an executor are stuck")
         lifecycle.stop()
         blocked = calls.find_blocked_jobs()
         for attempt in lifecycle.find_tasks():
-            if attempt.job in blocked and attempt.job.is_held:
+            if attempt.job in blocked and attempt.job.is_held and not attempt.stop_reason:
                 if calls.has_abandoned_call(attempt.job):  # it could block each new process too
                     attempt.error = TimeoutError("a call of the function blocks its thread pool")
                     lifecycle.end(attempt)
                 else:
                     lifecycle.release(attempt)
-                self._call_soon(attempt.interrupt, "the worker is stopping")
+                self._call_soon(self._cancel_at_exit, attempt)
 
     def cancel_all(self) -> None:
         """Cancel the tasks after the grace period."""
         self._is_exiting = True
         for attempt in self._lifecycle.find_tasks():
-            self._call_soon(attempt.interrupt, "the worker is stopping")
+            self._call_soon(self._cancel_at_exit, attempt)
+
+    def _cancel_at_exit(self, attempt: Attempt) -> None:
+        if attempt.task is not None:
+            attempt.state.is_late = True
+            attempt.interrupt("the worker is stopping")
 
     def _call_soon(self, call: Callable[..., object], *arguments: object) -> None:
         is_in_loop = threading.get_ident() == self._thread_id
@@ -112,10 +124,20 @@ class TaskRunner:
         attempt.context = copy_context()
         if attempt.error is not None and not isinstance(attempt.error, Snooze):
             self._pool_calls.attempt_failed(attempt)
-        # The function may have replaced the CancelledError with another exception.
+        # The function may have swallowed the CancelledError, or replaced it with another exception.
+        is_cancelled = self._is_exiting and (task := asyncio.current_task()) and task.cancelling()
         is_interrupted = attempt.error is not None and (self._is_exiting or job.lost)
-        if is_interrupted and not (job.cancelled or job.timed_out):
+        if attempt.stop_reason:
+            self._end_after_threads(attempt)
+        elif is_cancelled or is_interrupted:
             self._lifecycle.release(attempt)
+        else:
+            self._lifecycle.end(attempt)
+
+    def _end_after_threads(self, attempt: Attempt) -> None:
+        """Report an attempt that was told to stop, once none of its calls runs in a thread."""
+        if self._pool_calls.find_threads(attempt.job):
+            self._lifecycle.control.call_later(_THREAD_POLL_S, self._end_after_threads, attempt)
         else:
             self._lifecycle.end(attempt)
 
@@ -129,7 +151,6 @@ class TaskRunner:
         if not attempt.stop_reason:  # a job that is merely lost has no stop timeout
             attempt.interrupt()
         elif self._lifecycle.move(attempt, Phase.STOPPING):
-            self._pool_calls.attempt_stopped(attempt)
             attempt.interrupt()
             self._wait(self._lifecycle.options.stop_timeout_s, partial(self._cancel_again, attempt))
 
@@ -141,14 +162,17 @@ class TaskRunner:
         )
 
     def _cancel_again(self, attempt: Attempt) -> None:
+        attempt.state.is_late = True
         self._call_soon(attempt.interrupt)
-        self._wait(_ABANDON_DELAY_S, partial(self._abandon, attempt))
+        self._pool_calls.interrupt_threads(attempt.job)
+        self._wait(UNWIND_TIMEOUT_S, partial(self._abandon, attempt))
 
     def _abandon(self, attempt: Attempt) -> None:
-        """Stop waiting for the task and the threads of an attempt, if they are still running."""
-        self._pool_calls.abandon_threads(attempt, self._lifecycle.abandoned)
-        if (task := attempt.task) and self._lifecycle.end(attempt, has_returned=False):
-            self._lifecycle.abandoned.add(attempt, task, lambda: not task.done())
+        """Replace the process if the task or a thread of an attempt is still running."""
+        threads = self._pool_calls.find_threads(attempt.job)
+        if runner := threads[0] if threads else attempt.task:
+            self._lifecycle.abandon(attempt, runner)
+            self._pool_calls.abandon_threads(attempt.job)  # this frees the jobs that wait for them
 
 
 def run_loop(loop: asyncio.AbstractEventLoop, control: Callable[[], int]) -> int:

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import threading
-from functools import partial
-from itertools import count
 
 from raftd.work.control import start_daemon
-from raftd.work.integrations import django_support
 from raftd.work.lifecycle import Lifecycle, Phase
-from raftd.work.options import Functions, is_async
+from raftd.work.options import CallHook, Functions, is_async
 from raftd.work.outcome import Attempt
 from raftd.work.runners.contexts import WorkerContext
+from raftd.work.runners.interruption import UNWIND_TIMEOUT_S
 from raftd.work.runners.tasks import TaskRunner
 
 
@@ -19,22 +17,19 @@ class ThreadRunner:
     """Threads that take jobs. They call ordinary functions, and pass the other jobs to `tasks`."""
 
     def __init__(
-        self, lifecycle: Lifecycle, functions: Functions, tasks: TaskRunner | None
+        self, lifecycle: Lifecycle, functions: Functions, tasks: TaskRunner | None, hook: CallHook
     ) -> None:
         self._lifecycle = lifecycle
         self._functions = {tube: item for tube, item in functions.items() if not is_async(item)}
         self._tasks = tasks
+        self._hook = hook
         self._context = WorkerContext(for_threads=True)
-        self._numbers = count(1)
         self._has_one_thread = lifecycle.options.concurrency == 1
         if tasks is not None and not (self._functions or lifecycle.options.is_burst):
             lifecycle.source.watch(tasks.take_jobs)  # this saves two thread switches for each job
             return
-        for _ in range(lifecycle.options.concurrency if self._functions else 1):
-            self._add_thread()
-
-    def _add_thread(self) -> None:
-        start_daemon(self._run_jobs, f"worker {next(self._numbers)}")
+        for number in range(lifecycle.options.concurrency if self._functions else 1):
+            start_daemon(self._run_jobs, f"worker {number + 1}")
 
     def _run_jobs(self) -> None:
         lifecycle = self._lifecycle
@@ -49,28 +44,24 @@ class ThreadRunner:
                 self._call(attempt)
                 if not lifecycle.end(attempt):
                     lifecycle.control.post(attempt.forget_call)  # that thread may be reading it
-                    break  # this thread was replaced, or the worker is stopping
+                    break  # the worker is stopping
         except BaseException as error:  # losing a thread is fatal
             lifecycle.errors.append(error)
         lifecycle.control.post()
 
     def _call(self, attempt: Attempt) -> None:
         context, function = self._context.copy(), self._functions[attempt.job.tube]
-        if django_support.is_configured():
-            call = partial(attempt.call, function)
-            context.run(django_support.call_with_connections, call, self._has_one_thread)
-        else:
-            context.run(attempt.call, function)
+        context.run(attempt.call, function, self._hook(self._has_one_thread, False))
         attempt.context = context
 
     def stop(self, attempt: Attempt) -> None:
-        """Start the stop timeout. The function can only poll its job for the reason."""
-        lifecycle = self._lifecycle
-        if lifecycle.move(attempt, Phase.STOPPING):
-            lifecycle.control.call_later(lifecycle.options.stop_timeout_s, self._abandon, attempt)
+        """Start the stop timeout, during which the function can poll its job for the reason."""
+        control, timeout_s = self._lifecycle.control, self._lifecycle.options.stop_timeout_s
+        if self._lifecycle.move(attempt, Phase.STOPPING):
+            control.call_later(timeout_s, self._interrupt, attempt)
 
-    def _abandon(self, attempt: Attempt) -> None:
-        if (thread := attempt.thread) and self._lifecycle.end(attempt, has_returned=False):
-            self._lifecycle.abandoned.add(attempt, thread, thread.is_alive)
-            self._has_one_thread = False
-            self._add_thread()
+    def _interrupt(self, attempt: Attempt) -> None:
+        attempt.state.is_late = True
+        attempt.thread_call.interrupt()
+        lifecycle = self._lifecycle
+        lifecycle.control.call_later(UNWIND_TIMEOUT_S, lifecycle.abandon, attempt, attempt.thread)

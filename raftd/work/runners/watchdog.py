@@ -9,7 +9,7 @@ from math import inf
 
 from raftd.client.calls.attempts import current_attempt
 from raftd.work.control import CHECK_INTERVAL_S
-from raftd.work.lifecycle import Lifecycle
+from raftd.work.lifecycle import Lifecycle, Phase
 from raftd.work.options import log
 from raftd.work.outcome import Attempt, FunctionAttempt
 from raftd.work.stuck_calls import RESTART_ADVICE, format_stack, list_frames
@@ -87,6 +87,8 @@ class Watchdog:
     def _give_up(self, suspects: list[Attempt]) -> None:
         """Fail the jobs that have hung the loop, and release the others.
 
+        A job that is cancelled or has timed out ends with the process instead.
+
         A function that has finished its own job would not run again. If only such functions block
         the loop, the restart waits for them.
         """
@@ -95,12 +97,14 @@ class Watchdog:
         if suspects and all(map(_must_not_be_interrupted, suspects)):
             self._spared = list(filter(_must_not_be_interrupted, lifecycle.find_tasks()))
             log.warning("waiting for the functions that have finished their own jobs")
-        self._has_hung = lifecycle.abandoned.needs_restart = True
+        self._has_hung = lifecycle.needs_restart = True
         lifecycle.stop()
         for attempt in lifecycle.find_tasks():
             if attempt in self._spared:
                 continue
-            if attempt in suspects:
+            if attempt.stop_reason:
+                lifecycle.move(attempt, Phase.STUCK)
+            elif attempt in suspects:
                 lifecycle.end(attempt, has_returned=False)
             else:
                 lifecycle.release(attempt)

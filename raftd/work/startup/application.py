@@ -34,5 +34,9 @@ class WorkerApplication(ABC):
         """Configure the tubes. Each process of a starting worker calls this, but no replacement."""
 
     @abstractmethod
+    def check_cluster(self, worker: Client) -> None:
+        """Restore the configuration if an ended worker has changed it. Raises RaftdError."""
+
+    @abstractmethod
     def enter_lifespan(self, lifespans: Lifespans) -> None:
         """Open the resources of the handlers."""

@@ -14,7 +14,6 @@ _MAX_CONCURRENCY = 1_000
 _FLAGS = (
     click.option(
         "--concurrency",
-        "--threads",
         "-j",
         type=click.IntRange(1, _MAX_CONCURRENCY),
         default=1,
@@ -60,7 +59,7 @@ _FLAGS = (
         type=Number(0, 86_400),
         default=5.0,
         help="Time in seconds for a function or command to end after its job is cancelled or "
-        "exceeds its time limit.",
+        "exceeds its time limit. It is then interrupted or killed.",
     ),
     click.option("--burst", is_flag=True, help="Exit when no job is ready or running."),
     click.option(

@@ -11,27 +11,30 @@ import shlex
 import shutil
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from functools import partial
+from itertools import cycle
 from math import inf
 from typing import TYPE_CHECKING, NoReturn
 
 import click
 from msgspec.structs import replace
 
-from raftd.client import Client
+from raftd.client import Client, internal
 from raftd.client.calls.jobs import check_subscription
 from raftd.client.core.connection import check_name
-from raftd.client.errors import Refused, Unreachable, describe_error
-from raftd.client.url import url_or_default
-from raftd.client.url_parameters import resolve_files
+from raftd.client.errors import RaftdError, Refused, Unreachable, describe_error
 from raftd.common.diagnostics import handle_errors
+from raftd.common.errors import CommandRefused, describe_linux_requirement
 from raftd.common.reporting import printable
-from raftd.errors import CommandRefused, describe_linux_requirement
-from raftd.system import IS_LINUX
+from raftd.common.system import IS_LINUX
+from raftd.protocol.connection.url import url_or_default
+from raftd.protocol.connection.url_parameters import resolve_files
 from raftd.work.control import start_daemon
 from raftd.work.heartbeat import Heartbeat
+from raftd.work.integrations.django_support import manage_connections
 from raftd.work.integrations.health import HealthServer
 from raftd.work.options import (
     EXIT_TIMEOUT_S,
@@ -58,6 +61,8 @@ if TYPE_CHECKING:  # Windows cannot import this module
 _STUCK_EXIT_TIMEOUT_S = 3.0
 #: Seconds after which a starting worker logs that it cannot connect.
 _QUIET_CONNECT_S = 2.0
+#: Seconds between the checks that the options of the running tasks are still in force.
+_CHECK_INTERVAL_S = 30.0
 
 
 def make_options(
@@ -214,7 +219,11 @@ def _run(
                 _prepare_cluster(applications, options, heartbeat)
             loop = runner.get_loop() if lifespans.needs_loop else loop
             (child or heartbeat).functions_loaded(min_processes=len(split_tubes(options.tubes)))
-            worker = JobWorker(options, functions, heartbeat, loop, logs_in_loop)
+            worker = JobWorker(
+                options, functions, heartbeat, loop, logs_in_loop, manage_connections
+            )
+            if applications:
+                start_daemon(partial(_check_cluster, applications, worker.client), "declarations")
             control = partial(_control, worker, child, lifespans)
             status = run_loop(loop, control) if loop else control()
         if status:  # a normal exit waits for thread pools, and for tasks that ignore a cancellation
@@ -267,6 +276,20 @@ def _prepare_cluster(
             log.warning("no node is reachable; retrying: %s", client.last_error)
         for application in applications:
             application.prepare_cluster(client)
+
+
+def _check_cluster(applications: list[WorkerApplication], worker: Client) -> None:
+    """Keep the configuration of the running code in force, until the worker ends."""
+    for application in cycle(applications):
+        time.sleep(_CHECK_INTERVAL_S / len(applications))
+        if internal.is_closed(worker):
+            return
+        try:
+            application.check_cluster(worker)
+        except Refused as error:
+            log.warning("cannot restore the options of the tasks: %s", error)
+        except RaftdError:
+            continue  # the worker reports an outage itself
 
 
 @contextmanager

@@ -52,10 +52,9 @@ def create_directory():
 def try_conditions(names, arguments):
     """Run a trial with a new shop, and print the result. Return whether it passed."""
     directory, started_s = create_directory(), time.monotonic()
-    node_source = program_source = ROOT
-    if arguments.released or "rolling-upgrade" in names:
-        node_source = find_package(RELEASES[-1])
-        program_source = node_source if arguments.released else ROOT
+    # The nodes are upgraded before the programs.
+    is_released = arguments.released or "rolling-upgrade" in names
+    node_source = program_source = find_package(RELEASES[-1]) if is_released else ROOT
     random = Random(f"{arguments.seed} {names}")
     settings = {"max_memory_bytes": LOW_MEMORY_BYTES} if "memory-limit" in names else {}
     with Shop(directory, node_source, program_source, **settings) as shop:

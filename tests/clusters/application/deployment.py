@@ -14,13 +14,13 @@ import time
 from contextlib import ExitStack, suppress
 
 from raftd.client import Client, RaftdError
-from raftd.client.admin_connection import AdminConnection
-from raftd.errors import LocalError
-from raftd.pki.authority import new_client, save
-from raftd.schema.replies import AccessChanged
-from raftd.schema.users import AddGrant, AddUser, Grant, Quota, Right, SetQuota
+from raftd.common.errors import LocalError
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.schema.replies import AccessChanged
+from raftd.protocol.schema.users import AddGrant, AddUser, Grant, Quota, Right, SetQuota
+from raftd.protocol.wire.client import ChangeAccessRequest, MembersRequest
+from raftd.server.pki.authority import new_client, save
 from raftd.testing.local_cluster import LocalNode, wait_for
-from raftd.wire.client import ChangeAccessRequest, MembersRequest
 from tests.clusters.application import handlers
 from tests.clusters.application.records import RecordReader, record
 from tests.clusters.application.rules import Ledger, check_log
@@ -32,14 +32,12 @@ from tests.support.paths import ROOT
 APP = "tests.clusters.application.tasks:app"
 #: Arguments of Python that start each worker.
 WORKERS = {
-    "native": "-m raftd work --threads 6 "
+    "native": "-m raftd work --concurrency 6 "
     + " ".join(f"{tube}={handlers.__name__}:{name}" for tube, name in handlers.TUBES.items()),
     "celery": f"-m celery -A {APP} worker --concurrency 2 --hostname {{name}}@shop",
     "dramatiq": f"-m dramatiq {APP} --processes 1 --threads 2",
     "taskiq": f"-m taskiq worker {APP} --workers 1 --shutdown-timeout 60",
-    "django": (
-        "-m django raftd_worker --settings tests.clusters.application.django_settings --threads 2"
-    ),
+    "django": "-m django raftd_worker --settings tests.clusters.application.django_settings -j 2",
     "http": "-m tests.clusters.application.plain_workers http",
     "beanstalkd": "-m tests.clusters.application.plain_workers beanstalkd",
 }
@@ -54,7 +52,7 @@ POLICIES = {
         "dead_letter": "payments.dead",
         "retain_s": RESULT_TTL_S,
     },
-    "ledger": {"ordered": True, "on_dead": "hold"},
+    "ledger": {"ordered": True, "on_dead": "hold", "retain_s": RESULT_TTL_S},
     "images": {"retain_s": RESULT_TTL_S, "concurrency": 4},
     "albums": {"retain_s": RESULT_TTL_S},
     "chores": {"retain_s": RESULT_TTL_S},

@@ -80,7 +80,7 @@ class NativeCounter:
                 ended = self._queue.wait(id, WAIT_S)
             except NotFound:
                 return GONE, None
-            return GONE if ended.result_gone else ended.outcome, ended.body
+            return (GONE, None) if ended.result_gone else (ended.outcome, ended.body)
 
         return wait
 
@@ -116,7 +116,8 @@ class NativeCounter:
         for step in steps:
             id = self._queue.put("ledger", f"{name}/{step}", group=name)
             record("partly placed", name, steps=[step])
-        return Order(steps, self._waiter(id), "shipped", sequences=[steps])
+        result = f"{name}/shipped".encode()
+        return Order(steps, self._waiter(id), "shipped", result, sequences=[steps])
 
     def upload(self, name):
         sides = ("front", "back")

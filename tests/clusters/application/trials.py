@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
-from raftd.errors import RaftdError
+from raftd.common.errors import RaftdError
 from raftd.lab.chaos.run import stop_nodes
 from tests.clusters.application.conditions import CONDITIONS
 

@@ -23,21 +23,21 @@ from click.testing import CliRunner, Result
 
 from raftd.cli.main import main
 from raftd.client import AsyncClient, Client
-from raftd.client.admin_connection import AdminConnection, NoReply
-from raftd.client.credentials import CredentialFiles
 from raftd.client.errors import NotAuthorized, OverQuota
-from raftd.client.tls import TlsFiles
+from raftd.common.errors import ConfigError, NodeUnreachable
+from raftd.common.errors import LoginFailed as ConnectionNotAuthorized
 from raftd.common.passwords import hash_password, hash_token, new_token
-from raftd.config import Config, NodeAddress
-from raftd.errors import ConfigError, NodeUnreachable
-from raftd.errors import LoginFailed as ConnectionNotAuthorized
-from raftd.pki.authority import new_client, save
-from raftd.schema import replies as r
-from raftd.schema import users as g
-from raftd.schema.users import Grant, Right
-from raftd.server.membership.manual_join import join
+from raftd.protocol.connection.admin import AdminConnection, NoReply
+from raftd.protocol.connection.credentials import CredentialFiles
+from raftd.protocol.connection.tls import TlsFiles
+from raftd.protocol.schema import replies as r
+from raftd.protocol.schema import users as g
+from raftd.protocol.schema.users import Grant, Right
+from raftd.protocol.wire import client as w
+from raftd.server.config import Config, NodeAddress
+from raftd.server.listeners.membership.manual_join import join
+from raftd.server.pki.authority import new_client, save
 from raftd.testing.local_cluster import free_ports, wait_for
-from raftd.wire import client as w
 from tests.clusters.auth.harness import TWISTED
 from tests.clusters.harness import LineClient, ProcessCluster
 from tests.clusters.secure import CLUSTER, SecureCluster
@@ -412,17 +412,17 @@ def test_access_commands_manage_users_grants_and_tokens(cluster, users):
     (user,) = json.loads(raftd("user", "whoami", "--json", RAFTD_URL=client_url).stdout)
     assert user["name"] == "cli"
     assert user["grants"] == [
-        {"right": "put", "tubes": "mail*", "is_denied": False, "denied": False},
-        {"right": "put", "tubes": "mail.secret", "is_denied": True, "denied": True},
+        {"right": "put", "tubes": "mail*", "is_denied": False},
+        {"right": "put", "tubes": "mail.secret", "is_denied": True},
     ]
-    assert [(row["name"], row["left_ms"] > 89 * 86_400_000) for row in user["tokens"]] == [
+    assert [(row["name"], row["left_s"] > 89 * 86_400) for row in user["tokens"]] == [
         ("laptop", True)
     ]
     assert raftd("put", "mail", "x", RAFTD_URL=client_url).exit_code == 0
     # the user of the certificate in `client_url` does not exist
     assert raftd("put", "mail", "x", "--url", client_url).exit_code == 0
     pasted = f"{cluster.url()}&token={token}"
-    for command in (["put", "mail", "x", "--url"], ["user", "list", "--endpoint"]):
+    for command in (["put", "mail", "x", "--url"], ["user", "list", "--url"]):
         result = raftd(*command, pasted)
         assert (result.exit_code != 0, token in result.output) == (True, False)
     assert "lacks the right put" in raftd("put", "mail.secret", "x", RAFTD_URL=client_url).stderr
@@ -531,7 +531,7 @@ def get_refusal(address: tuple[str, int]) -> Exception | None:
 
 
 def test_first_user_can_be_created_from_the_same_machine(tmp_path):
-    """`tests/packages/server/test_native.py` tests that other machines cannot create it."""
+    """`listeners/test_native.py` tests that other machines cannot create it."""
     with ProcessCluster(tmp_path, 1) as plain:
         plain.leader()
         wait_for(

@@ -19,33 +19,33 @@ from unittest.mock import Mock
 import pytest
 
 from raftd.client import Client
-from raftd.client.admin_connection import AdminConnection
-from raftd.client.credentials import CredentialFiles
+from raftd.common.errors import LoginFailed, UnknownUser
+from raftd.common.limits import SESSION_TOKEN_BYTES
 from raftd.common.passwords import hash_token
-from raftd.config import Dashboard
-from raftd.errors import LoginFailed, UnknownUser
-from raftd.limits import SESSION_TOKEN_BYTES
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.schema import users as g
-from raftd.schema.policy import Policy, PolicyChange
-from raftd.schema.search import Search
-from raftd.schema.users import Grant, Right
-from raftd.schema.worker_ids import NO_WORKER
-from raftd.server import line
-from raftd.server.native import protocol as client_listener
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.connection.credentials import CredentialFiles
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.schema import users as g
+from raftd.protocol.schema.policy import Policy, PolicyChange
+from raftd.protocol.schema.search import Search
+from raftd.protocol.schema.users import Grant, Right
+from raftd.protocol.schema.worker_ids import NO_WORKER
+from raftd.protocol.wire import client as w
+from raftd.protocol.wire.frames import FrameDecoder
+from raftd.server.config import Dashboard
+from raftd.server.listeners import line
+from raftd.server.listeners.native import protocol as client_listener
+from raftd.server.web.http.routing import Route
+from raftd.server.web.v1.router import v1
 from raftd.testing.local_cluster import wait_for
-from raftd.web.http.routing import Route
-from raftd.web.v1.router import v1
-from raftd.wire import client as w
-from raftd.wire.frames import FrameDecoder
 from tests.clusters.harness import ProcessCluster
 
 pytestmark = [pytest.mark.extended, pytest.mark.slow]
 
 TUBE, OTHER = "mine", "other"
-PUT, WORK, READ, MANAGE, OPERATE = Right
-#: Any user; a user that can read all tubes or operate; and no authentication.
+PUT, WORK, READ, MANAGE, OPERATE, OBSERVE = Right
+#: Any user; a user that can observe all tubes or operate; and no authentication.
 USER, OVERVIEW, PUBLIC = "user", "overview", "no user"
 #: Permission to put and to manage in all tubes; and any one of put, read and manage.
 BOTH, ANY = "both", "any"
@@ -60,6 +60,8 @@ USERS: dict[str, set[tuple[Right, str]]] = {
     "read": {(READ, TUBE)},
     "manage": {(MANAGE, TUBE)},
     "operate": {(OPERATE, "*")},
+    "observe": {(OBSERVE, TUBE)},
+    "observes-all": {(OBSERVE, "*")},
     "reads-all": {(READ, "*")},
     "elsewhere": {(right, f"{OTHER}*") for right in (PUT, WORK, READ, MANAGE)},
     "everything": {(right, "*") for right in Right},
@@ -75,7 +77,9 @@ def is_allowed(user: str, need: Need) -> bool:
     if need == USER:
         return True
     if need == OVERVIEW:
-        return bool({(READ, "*"), (OPERATE, "*")} & granted)
+        return bool({(OBSERVE, "*"), (READ, "*"), (OPERATE, "*")} & granted)
+    if need == OBSERVE and is_allowed(user, READ):
+        return True
     if need == ANY:
         return any(
             right in (PUT, READ, MANAGE) and tubes in (TUBE, "*") for right, tubes in granted
@@ -291,8 +295,8 @@ LINE: dict[str, tuple[Need, MakeCommand]] = {
     "peek-delayed": (READ, _format_command("peek-delayed", _put_delayed_job)),
     "peek-buried": (READ, _format_command("peek-buried", _bury_job)),
     "stats-job": (READ, _format_command("stats-job %", _put_delayed_job)),
-    "stats-tube": (READ, _format_command(f"stats-tube {TUBE}", _put_delayed_job)),
-    "list-tubes": (READ, _format_command("list-tubes", _put_delayed_job)),
+    "stats-tube": (OBSERVE, _format_command(f"stats-tube {TUBE}", _put_delayed_job)),
+    "list-tubes": (OBSERVE, _format_command("list-tubes", _put_delayed_job)),
     "list-tubes-watched": (USER, _format_command("list-tubes-watched")),
     "list-tube-used": (USER, _format_command("list-tube-used")),
     "stats": (OVERVIEW, _format_command("stats")),
@@ -508,9 +512,9 @@ REQUESTS: dict[type, tuple[Need, Callable[[NodeWithUsers], w.Request]]] = {
     w.PingRequest: (USER, lambda node: w.PingRequest(1)),
     w.JobRequest: (READ, lambda node: w.JobRequest(1, _put_delayed_job(node))),
     w.NextRequest: (READ, lambda node: w.NextRequest(1, TUBE)),
-    w.TubesRequest: (READ, lambda node: w.TubesRequest(1)),
-    w.TubeRequest: (READ, lambda node: w.TubeRequest(1, TUBE)),
-    w.HistoryRequest: (READ, lambda node: w.HistoryRequest(1, _put_delayed_job(node))),
+    w.TubesRequest: (OBSERVE, lambda node: w.TubesRequest(1)),
+    w.TubeRequest: (OBSERVE, lambda node: w.TubeRequest(1, TUBE)),
+    w.JobEventsRequest: (READ, lambda node: w.JobEventsRequest(1, _put_delayed_job(node))),
     w.PoliciesRequest: (READ, lambda node: w.PoliciesRequest(1, TUBE)),
     w.CountRequest: (READ, lambda node: w.CountRequest(1, operations.Selection(TUBE))),
     w.SchedulesRequest: (READ, lambda node: _request_schedules(node)),
@@ -520,7 +524,7 @@ REQUESTS: dict[type, tuple[Need, Callable[[NodeWithUsers], w.Request]]] = {
     w.FindRequest: (READ, lambda node: w.FindRequest(1, Search(TUBE), limit=1)),
     w.UniqueRequest: (READ, lambda node: _request_unique_job(node)),
     w.GroupsRequest: (READ, lambda node: w.GroupsRequest(1, TUBE)),
-    w.FiguresRequest: (READ, lambda node: w.FiguresRequest(1, [TUBE])),
+    w.FiguresRequest: (OBSERVE, lambda node: w.FiguresRequest(1, [TUBE])),
     w.ErrorsRequest: (READ, lambda node: w.ErrorsRequest(1, TUBE)),
     w.AttentionRequest: (USER, lambda node: w.AttentionRequest(1)),
     w.ChildResultsRequest: (READ, lambda node: w.ChildResultsRequest(1, _open_parent(node))),
@@ -579,7 +583,7 @@ EMPTY = {
     w.JobFound: lambda reply: reply.job is None,
     w.TubesFound: lambda reply: not any(tube.name == TUBE for tube in reply.tubes),
     w.FiguresFound: lambda reply: not reply.tubes,
-    w.History: lambda reply: not reply.events,
+    w.JobEvents: lambda reply: not reply.events,
     w.SchedulesFound: lambda reply: not reply.schedules,
     w.WorkersFound: lambda reply: not reply.workers,
     w.ResultFound: lambda reply: reply.job is None,
@@ -701,9 +705,9 @@ def _call_policy(method: str) -> Callable[[NodeWithUsers], HttpCall]:
 SCHEDULE = {"tube": TUBE, "body": "x", "every_s": 3600}
 #: For each route name: the required permission, and the call.
 ROUTES: dict[str, tuple[Need, Callable[[NodeWithUsers], HttpCall]]] = {
-    "list_tubes": (READ, _call("GET", "/v1/tubes")),
+    "list_tubes": (OBSERVE, _call("GET", "/v1/tubes")),
     "declare": (MANAGE, _call_tube("PUT")),
-    "show_tube": (READ, _call_tube("GET")),
+    "show_tube": (OBSERVE, _call_tube("GET")),
     "undeclare": (MANAGE, _call_tube("DELETE")),
     "pause": (MANAGE, _call_tube("POST", "/pause", {"seconds": 0})),
     "resume": (MANAGE, _call_tube("POST", "/resume")),
@@ -792,7 +796,7 @@ PATHS: dict[str, tuple[Need, Callable[[NodeWithUsers], HttpCall]]] = {
     "/events": (USER, _call("GET", "/events")),
     "/summary": (USER, _call("GET", "/summary")),
     "/page/main.js": (PUBLIC, _call("GET", "/page/main.js")),
-    "/topic, GET": (READ, _call("GET", "/topic")),
+    "/topic, GET": (OBSERVE, _call("GET", "/topic")),
     "/topic, PUT": (MANAGE, _call("PUT", "/topic", {"topic": TUBE})),
     "/message, PUT": (PUT, _call("PUT", "/message", {"topic": TUBE, "message": "x"})),
     "/message, GET": (WORK, lambda node: _call_message(node)),

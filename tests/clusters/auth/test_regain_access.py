@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from raftd.client import Client
-from raftd.client.tls import TlsFiles
+from raftd.protocol.connection.tls import TlsFiles
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.packages.cli.harness import run
 from tests.support.paths import ROOT

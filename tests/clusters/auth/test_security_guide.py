@@ -19,12 +19,12 @@ import pytest
 import yaml
 
 from raftd.client import Client, NotAuthorized
-from raftd.client.admin_connection import AdminConnection, NodeNotListening
-from raftd.client.credentials import CredentialFiles
-from raftd.client.tls import TlsFiles
-from raftd.errors import LoginFailed, NodeUnreachable, RaftdError
+from raftd.common.errors import LoginFailed, NodeUnreachable, RaftdError
+from raftd.protocol.connection.admin import AdminConnection, NodeNotListening
+from raftd.protocol.connection.credentials import CredentialFiles
+from raftd.protocol.connection.tls import TlsFiles
+from raftd.protocol.wire.client import WhoAmIRequest
 from raftd.testing.local_cluster import LocalCluster, wait_for
-from raftd.wire.client import WhoAmIRequest
 from tests.clusters.auth.instructions import (
     GUIDE,
     INSTRUCTION,

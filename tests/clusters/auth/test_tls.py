@@ -20,9 +20,15 @@ import pytest
 
 from raftd.client import AsyncClient, Client
 from raftd.client.errors import RaftdError, Unreachable
-from raftd.client.tls import TlsFiles
-from raftd.errors import LocalError
-from raftd.pki.authority import create_revocation_list, new_authority, new_client, save, write
+from raftd.common.errors import LocalError
+from raftd.protocol.connection.tls import TlsFiles
+from raftd.server.pki.authority import (
+    create_revocation_list,
+    new_authority,
+    new_client,
+    save,
+    write,
+)
 from raftd.testing.local_cluster import wait_for
 from tests.clusters.auth.harness import TWISTED
 from tests.clusters.secure import CLUSTER, SecureCluster
@@ -220,8 +226,8 @@ def test_client_certificate_is_refused_at_the_peer_listener(cluster):
 
 
 def _make_hello() -> bytes:
-    from raftd.schema.levels import FEATURE_LEVEL
-    from raftd.wire.peer import Hello, encode_hello
+    from raftd.protocol.schema.levels import FEATURE_LEVEL
+    from raftd.protocol.wire.peer import Hello, encode_hello
 
     return encode_hello(Hello(CLUSTER, (1, 2, 3), b"", 2, 99, b"d" * 16, FEATURE_LEVEL))
 
@@ -374,7 +380,7 @@ def test_reachable_node_requires_tls_or_the_insecure_option(tmp_path):
     assert started.stderr == (
         "raftd: nodes.1.host: 0.0.0.0 is reachable from other machines, and without TLS every "
         "client has full access: set `tls` (`raftd tls init` creates certificates), or "
-        "`insecure: true`\n"
+        "`insecure: true`, or pass --insecure\n"
     )
 
 

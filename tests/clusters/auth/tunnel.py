@@ -10,7 +10,7 @@ import select
 import socket
 import sys
 
-from raftd.client.tls import TlsFiles, tunnel
+from raftd.protocol.connection.tls import TlsFiles, tunnel
 
 
 def main() -> None:

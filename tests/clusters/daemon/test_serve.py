@@ -13,10 +13,10 @@ from contextlib import ExitStack
 import pytest
 import yaml
 
-from raftd import config
 from raftd.cli.support.cluster_options import find_listeners
-from raftd.errors import ConfigError
-from raftd.server.health import MAX_PROBES
+from raftd.common.errors import ConfigError
+from raftd.server import config
+from raftd.server.listeners.health import MAX_PROBES
 from raftd.testing.local_cluster import wait_for
 from tests.clusters.daemon.harness import configure, probe, serve
 from tests.support import forks

@@ -15,8 +15,8 @@ import greenstalk
 import pytest
 import yaml
 
-from raftd import config as configuration
-from raftd.tap import Options, port_conflict_hint
+from raftd.server import config as configuration
+from raftd.server.tap import Options, port_conflict_hint
 from raftd.testing.local_cluster import LocalNode, free_ports, wait_for
 from tests.clusters.daemon.harness import run_twistd, try_connect, write_config
 from tests.clusters.harness import TWISTD, Closed, ProcessCluster

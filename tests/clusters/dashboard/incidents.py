@@ -20,19 +20,19 @@ from typing import Any
 import click
 import msgspec
 
-from raftd.config import Config
 from raftd.lab.sim.cluster import SimCluster
-from raftd.node.monitoring.series import SAMPLE_INTERVAL_S
-from raftd.schema import commands as c
-from raftd.schema import operations as o
-from raftd.schema.policy import Policy, PolicyChange
-from raftd.server.auth.authentication import Authentication
-from raftd.server.client_limits import ConnectionLimiter
-from raftd.server.context import ServerContext
-from raftd.server.event_reporter import EventReporter
-from raftd.server.runtime.periodic import repeat
-from raftd.server.stats import own_status
-from raftd.web.application import WebApplication
+from raftd.protocol.schema import commands as c
+from raftd.protocol.schema import operations as o
+from raftd.protocol.schema.policy import Policy, PolicyChange
+from raftd.server.config import Config
+from raftd.server.listeners.auth.authentication import Authentication
+from raftd.server.listeners.client_limits import ConnectionLimiter
+from raftd.server.listeners.context import ServerContext
+from raftd.server.listeners.event_reporter import EventReporter
+from raftd.server.listeners.runtime.periodic import repeat
+from raftd.server.listeners.stats import own_status
+from raftd.server.node.monitoring.series import SAMPLE_INTERVAL_S
+from raftd.server.web.application import WebApplication
 from tests.support.paths import ROOT
 
 QUIET_S = 600
@@ -244,8 +244,8 @@ def main(nodes: int) -> None:
     cluster.run(3_000)  # for the election
     scheduler = cluster.scheduler
     web = start_dashboard(cluster, reactor)
-    history = cluster[cluster.leader].history
-    sampling = repeat(scheduler, SAMPLE_INTERVAL_S, lambda: list(history.sample()))
+    observations = cluster[cluster.leader].observations
+    sampling = repeat(scheduler, SAMPLE_INTERVAL_S, lambda: list(observations.sample()))
     sampling.startService()
     stage(cluster)
     sampling.stopService()

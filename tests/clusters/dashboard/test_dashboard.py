@@ -13,14 +13,15 @@ from typing import Any
 import pytest
 
 from raftd.client import Client
-from raftd.client.admin_connection import AdminConnection
 from raftd.common.passwords import hash_token
-from raftd.node.monitoring.series import FIELDS
-from raftd.schema import replies as r
-from raftd.schema import users as g
-from raftd.schema.users import ALL_TUBES, Grant, Right
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.schema import replies as r
+from raftd.protocol.schema import users as g
+from raftd.protocol.schema.users import ALL_TUBES, Grant, Right
+from raftd.protocol.wire import client as w
+from raftd.server.node.monitoring.series import FIELDS
+from raftd.tasks import App
 from raftd.testing.local_cluster import wait_for
-from raftd.wire import client as w
 from tests.clusters.dashboard.conftest import get_origin
 from tests.clusters.dashboard.harness import (
     PHONE,
@@ -235,6 +236,21 @@ def test_job_can_be_put_and_policy_can_be_set(cluster, queue, open_page):
     confirm(page, "Save")
     page.locator(".facts dd", has_text="made-dead").wait_for()
     assert queue.policy("made").policy.time_limit_s == 4
+
+
+def test_change_of_a_declared_policy_is_shown_as_an_override(cluster, queue, open_page):
+    app = App("declared", url=url(cluster))
+    app.task(name="mail", rate=50)(lambda: None)
+    app.apply()
+    page = open_page(get_origin(cluster, 1), "#/tube/declared.mail")
+    press(page, "Change …")
+    field = page.get_by_label("Policy (JSON)")
+    field.fill(field.input_value().replace('"rate": 50', '"rate": 5'))
+    confirm(page, "Save")
+    page.locator(".facts dd", has_text="5 override The task declares 50.").wait_for()
+    assert page.locator(".facts .mark", has_text="override").count() == 1
+    app.apply()
+    assert queue.policy("declared.mail").policy.rate == 5
 
 
 def test_all_jobs_in_one_state_can_be_deleted(cluster, queue, open_page):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftd.client.calls.base import Call
-from raftd.schema import operations as o
+from raftd.protocol.schema import operations as o
 from tests.clusters.dashboard.conftest import get_origin
 from tests.clusters.dashboard.harness import confirm, press, wait_for_message, wait_for_tile
 from tests.support.paths import ROOT

@@ -126,21 +126,3 @@ def test_long_search_and_long_action_can_be_stopped(cluster, queue, open_page):
     answer_next_request()
     wait_for_message(page, "Deleted 200 of 201 jobs.")
     assert queue.stats("long").ready == 1
-
-
-def test_jobs_are_replayed_while_the_cluster_has_older_nodes(cluster, queue, open_page):
-    kill_jobs(queue, "older", ["a", "b", "a"])
-    page = open_page(get_origin(cluster, 1), "#/tube/older-dead", allow_errors=True)
-
-    def reject_ids(route: Any) -> None:
-        if "ids" in route.request.post_data_json:
-            route.fulfill(status=409, json={"type": "/v1/problems#older-node"})
-        else:
-            route.continue_()
-
-    page.route("**/replay", reject_ids)
-    page.get_by_label("Body contains").fill("a")
-    press(page, "Replay 2 jobs …")
-    confirm(page, "Replay 2 jobs")
-    wait_for_message(page, "Replayed 2 jobs.")
-    assert [job.body for job in queue.find("older-dead")] == [b"b"]

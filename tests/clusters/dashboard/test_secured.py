@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from raftd.client.admin_connection import AdminConnection
 from raftd.common.passwords import hash_password
-from raftd.pki.authority import new_client, save
-from raftd.schema import replies as r
-from raftd.schema import users as g
-from raftd.schema.users import ALL_TUBES, Grant, Right
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.schema import replies as r
+from raftd.protocol.schema import users as g
+from raftd.protocol.schema.users import ALL_TUBES, Grant, Right
+from raftd.protocol.wire import client as w
+from raftd.server.pki.authority import new_client, save
 from raftd.testing.local_cluster import wait_for
-from raftd.wire import client as w
 from tests.clusters.dashboard.harness import confirm, press, wait_for_message, wait_for_tile
 from tests.clusters.secure import SecureCluster
 

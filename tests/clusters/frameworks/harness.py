@@ -16,9 +16,9 @@ from raftd.client.brokers.support import shared_client
 from raftd.client.calls.attempts import TaskAttempt
 from raftd.client.core.core import Core
 from raftd.client.core.reservations import Reservation
-from raftd.jobs.capacity.allowances import MIN_TUBE_ALLOWANCE
+from raftd.protocol.wire import client as w
+from raftd.server.jobs.capacity.allowances import MIN_TUBE_ALLOWANCE
 from raftd.testing.local_cluster import LocalCluster, wait_for
-from raftd.wire import client as w
 from tests.clusters.frameworks import backlog
 from tests.packages.client.harness import url
 
@@ -29,9 +29,7 @@ WORKERS = {
     "celery": f"-m celery -A {APP} worker --concurrency 2 --queues celery,{backlog.LAST_MEMBERS}",
     "dramatiq": f"-m dramatiq {APP} --processes 1 --threads 2",
     "taskiq": f"-m taskiq worker {APP} --workers 1",
-    "django": (
-        "-m django raftd_worker --settings tests.clusters.frameworks.shop.settings --threads 2"
-    ),
+    "django": "-m django raftd_worker --settings tests.clusters.frameworks.shop.settings -j 2",
 }
 
 

@@ -16,7 +16,7 @@ import pytest
 
 from raftd.client import Client, TooLarge
 from raftd.client.calls import workers as worker_calls
-from raftd.schema.worker_ids import NO_WORKER
+from raftd.protocol.schema.worker_ids import NO_WORKER
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.clusters.frameworks.harness import kill
 from tests.packages.client.harness import SHORT_TIME_LIMIT, wait_for_states

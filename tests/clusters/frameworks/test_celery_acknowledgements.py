@@ -11,7 +11,7 @@ import pytest
 from raftd.client import TubeFull
 from raftd.client.brokers.follow_ups import record_errors
 from raftd.client.calls.attempts import current_attempt
-from raftd.schema.operations import Bury, Fail
+from raftd.protocol.schema.operations import Bury, Fail
 
 pytestmark = pytest.mark.slow
 
@@ -28,7 +28,9 @@ def receive(trace, callbacks=None, **options):
     app = celery.Celery(set_as_current=False)
     task = app.task(trace, acks_late=True, shared=False, **options)
     message = TaskMessage(task.name, callbacks=callbacks)
-    message.channel.find_job.return_value = Mock(id=1, key=(1, 2), expired=False, time_limit=None)
+    message.channel.find_job.return_value = Mock(
+        id=1, key=(1, 2), expired=False, cancelled=False, time_limit=None
+    )
     message.delivery_info, message.properties = {}, {}
     request = type("Request", (Request,), {})(message, app=app, task=task)
     extend_request(request)

@@ -28,8 +28,8 @@ from raftd.client.brokers import batches, result_store  # noqa: E402
 from raftd.client.brokers.support import celery_worker_created  # noqa: E402
 from raftd.client.calls.attempts import TaskAttempt, current_attempt  # noqa: E402
 from raftd.client.core.core import Core  # noqa: E402
-from raftd.schema import replies as r  # noqa: E402
-from raftd.schema.operations import Delete, Put, StoreResultRecord  # noqa: E402
+from raftd.protocol.schema import replies as r  # noqa: E402
+from raftd.protocol.schema.operations import Delete, Put, StoreResultRecord  # noqa: E402
 from raftd.testing.local_cluster import LocalCluster, wait_for  # noqa: E402
 from tests.clusters.frameworks.celery_requests import take_requests  # noqa: E402
 from tests.clusters.frameworks.harness import evict_values  # noqa: E402
@@ -236,35 +236,19 @@ def interleave(monkeypatch, writes, action):
     monkeypatch.setattr(batches, "call_all", call_each)
 
 
-def use_level(app, monkeypatch, level):
-    """Make the backend's client behave as in a cluster with this feature level."""
-    app.backend._client.connect()
-    monkeypatch.setattr(app.backend._client.core, "_level", level)
-
-
 @pytest.mark.parametrize("state", ["SENT", "REVOKED"])
-@pytest.mark.parametrize(
-    ("level", "earlier", "writes", "size"),
-    [
-        *((11, None, 0, 600_000), (11, "STARTED", 0, 0), (11, "STARTED", 1, 0)),
-        *((12, None, 0, 0), (12, "STARTED", 0, 0), (12, "STARTED", 0, 600_000)),
-    ],
-)
-def test_concurrent_state_does_not_replace_a_success(
-    app, monkeypatch, state, level, earlier, writes, size
-):
-    use_level(app, monkeypatch, level)
+@pytest.mark.parametrize(("earlier", "size"), [(None, 0), ("STARTED", 0), ("STARTED", 600_000)])
+def test_concurrent_state_does_not_replace_a_success(app, monkeypatch, state, earlier, size):
     id = str(uuid4())
     if earlier:
         app.backend.store_result(id, None, earlier)
-    interleave(monkeypatch, writes, partial(app.backend.mark_as_done, id, 1))
+    interleave(monkeypatch, 0, partial(app.backend.mark_as_done, id, 1))
     app.backend.store_result(id, None, state, traceback="x" * size)
     assert (app.AsyncResult(id).state, app.AsyncResult(id).result) == ("SUCCESS", 1)
 
 
-@pytest.mark.parametrize(("level", "size"), [(11, 600_000), (12, 600_000), (12, 1)])
-def test_state_is_readable_while_it_is_replaced(app, monkeypatch, level, size):
-    use_level(app, monkeypatch, level)
+@pytest.mark.parametrize("size", [1, 600_000])
+def test_state_is_readable_while_it_is_replaced(app, monkeypatch, size):
     app.backend.mark_as_started(id := str(uuid4()))
     seen = []
     interleave(monkeypatch, 1, lambda: seen.append(app.AsyncResult(id).state))
@@ -273,28 +257,9 @@ def test_state_is_readable_while_it_is_replaced(app, monkeypatch, level, size):
     assert "PENDING" not in seen
 
 
-@pytest.mark.parametrize("size", [1, 600_000])
-def test_state_is_replaced_while_the_cluster_is_older_than_its_node(app, monkeypatch, size):
+def test_failure_replaces_a_concurrent_state(app, monkeypatch):
     app.backend.mark_as_started(id := str(uuid4()))
-    swaps = []
-
-    def reject_swap(operation):
-        if type(operation) is StoreResultRecord and operation.replaces_id:
-            swaps.append(operation)
-            assert len(swaps) == 1, "the backend repeats a swap that cannot succeed"
-            return r.ResultRecordStored(is_new=False)  # the result of the fallback, a plain add
-        return None
-
-    reject_operations(monkeypatch, reject_swap)
-    app.backend.store_result(id, "x" * size, "PROGRESS")
-    assert (app.AsyncResult(id).state, len(swaps)) == ("PROGRESS", 1)
-
-
-@pytest.mark.parametrize(("level", "writes"), [(11, 0), (11, 1), (12, 0)])
-def test_failure_replaces_a_concurrent_state(app, monkeypatch, level, writes):
-    use_level(app, monkeypatch, level)
-    app.backend.mark_as_started(id := str(uuid4()))
-    interleave(monkeypatch, writes, partial(app.backend.store_result, id, None, "SENT"))
+    interleave(monkeypatch, 0, partial(app.backend.store_result, id, None, "SENT"))
     app.backend.mark_as_failure(id, KeyError("a"))
     assert app.AsyncResult(id).state == "FAILURE"
 
@@ -315,9 +280,7 @@ def test_state_needs_two_round_trips(app):
     assert [count_waits(store) for _ in range(2)] == [2, 2]
 
 
-@pytest.mark.parametrize("level", [11, 12])
-def test_user_who_may_not_delete_replaces_a_state(app, monkeypatch, level):
-    use_level(app, monkeypatch, level)
+def test_user_who_may_not_delete_replaces_a_state(app, monkeypatch):
     app.backend.mark_as_started(id := str(uuid4()))
     reject_operations(monkeypatch, lambda it: r.NotAuthorized() if type(it) is Delete else None)
     app.backend.store_result(id, None, "PROGRESS")

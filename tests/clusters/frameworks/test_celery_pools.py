@@ -200,7 +200,7 @@ def test_worker_warns_once_if_early_acknowledgements_defeat_a_policy(worker):
         "max_attempts": {"max_attempts": 2},
     }
     worker.queue.set_policies(policies)
-    worker.start("--pool=solo", f"--queues={','.join(policies)}")
+    worker.start("--pool=solo", f"--queues={','.join(policies)}", task_acks_late=False)
     for tube in [*policies] * 2:
         worker.send("task", queue=tube)
     worker.wait_for_text("started", "task", 8)
@@ -233,6 +233,22 @@ def test_prefetched_task_does_not_start_after_its_time_to_live(worker, pool, ack
     assert "Traceback" not in worker.read("worker.log")
 
 
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_prefetched_task_does_not_start_after_its_cancellation(worker, pool):
+    worker.start(f"--pool={pool}")
+    worker.send("first", True)
+    worker.wait_for_text("started", "first")
+    worker.send("cancelled")
+    worker.wait_for_text("worker.log", "received", 2)
+    worker.queue.cancel(id := max(job.id for job in worker.queue.find("celery")))
+    worker.send("next")  # this follows the notice of the cancellation
+    worker.wait_for_text("worker.log", "received", 3)
+    (worker.directory / "first").touch()
+    worker.wait_for_text("started", "next")
+    assert worker.read("started").split() == ["first", "next"]
+    assert worker.queue.wait(id, WAIT_S).outcome == "cancelled"
+
+
 def test_messages_that_the_worker_cannot_read_are_buried(worker):
     properties = {"body_encoding": "base64", "delivery_info": {}}
     task = {"task": "work", "id": "1"}
@@ -251,9 +267,17 @@ def test_messages_that_the_worker_cannot_read_are_buried(worker):
     assert (worker.queue.stats("celery").buried, worker.read("started")) == (4, "healthy\n")
 
 
+def test_killed_task_is_kept_without_any_settings(worker):
+    worker.queue.set_policy("celery", {"max_attempts": 1})
+    worker.start(worker_lost_wait=0.1)
+    worker.app.send_task("crash")
+    wait_for(lambda: not worker.count_jobs(), WAIT_S)
+    assert worker.queue.stats("celery").buried == 1
+
+
 def test_killed_task_is_deleted_only_if_its_messages_are_stored(worker):
     """Without `task_reject_on_worker_lost`, Celery acknowledges a task whose process has died."""
-    worker.start(task_acks_late=True)
+    worker.start(task_acks_late=True, task_reject_on_worker_lost=False)
     for name in "crash", "oversized":
         worker.app.send_task(name)
     wait_for(lambda: not worker.count_jobs(), WAIT_S)

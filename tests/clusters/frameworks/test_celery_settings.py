@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pickle
-import re
 from functools import partial
 from types import SimpleNamespace
 
@@ -166,33 +165,37 @@ def test_warning_names_the_settings_and_tasks(caplog, options, has_processes, ca
     assert [f"is killed: {cause}" in text for text in caplog.messages] == [True] * bool(cause)
 
 
-def list_names(app):
-    names = "task_default_queue", "control_exchange", "event_exchange", "event_queue_prefix"
-    return [*(app.conf[name] for name in names), app.backend._namespace]
+@pytest.mark.parametrize("source", [None, *SOURCES])
+def test_worker_without_configure_acknowledges_late_unless_told_otherwise(source):
+    app = create_app(broker=URL)
+    if source:
+        SOURCES[source](app)
+    task = add_task(app)
+    app.finalize()  # as a worker does before it loads the transport
+    settings.apply_late_acknowledgements(app)
+    for each in task, add_task(app, "later"):
+        assert (each.acks_late, each.reject_on_worker_lost) == (source is None, True)
+    assert not app.conf.result_backend
 
 
-@pytest.mark.parametrize("own", [{}, {"task_default_queue": "orders", "control_exchange": "shop"}])
-def test_call_in_the_warning_keeps_the_names(caplog, own):
-    url = f"{URL}?user=shop&password=file"
-    old, new = (create_app(broker=url, backend=url, **own) for _ in range(2))
-    add_task(old)
-    settings.warn_of_unsafe_settings(old, True)
-    eval(re.search(r"configure\(app.*?\)", caplog.text)[0], {"configure": configure, "app": new})
-    assert list_names(new) == list_names(old)
-    assert add_task(new).acks_late
-    assert "result_backend" not in caplog.text
+def test_worker_without_configure_keeps_the_options_of_a_task():
+    app = create_app(broker=URL, task_annotations={"annotated": {"acks_late": False}})
+    base = type("Early", (celery.Task,), {"acks_late": False})
+    add_task(app, "option", acks_late=False, reject_on_worker_lost=False)
+    add_task(app, "inherited", base=base)
+    add_task(app, "annotated")
+    add_task(app, "assigned").acks_late = False
+    add_task(app, "plain")
+    settings.apply_late_acknowledgements(app)
+    early = {name for name, task in app.tasks.items() if not task.acks_late}
+    assert early == {"option", "inherited", "annotated", "assigned"}
+    assert app.tasks["option"].reject_on_worker_lost is False
 
 
-def test_warning_adds_neither_a_backend_nor_a_second_call(caplog):
-    add_task(app := create_app(broker=URL, task_acks_late=False))
-    settings.warn_of_unsafe_settings(app, True)
-    configure(app, namespace="shop")
-    settings.warn_of_unsafe_settings(app, True)
-    before, after = caplog.messages
-    assert 'set result_backend to "disabled"' in before
-    assert "configure" not in after
-    app.conf.result_backend = "disabled"
-    assert type(app.backend).__name__ == "DisabledBackend"
+def test_key_prefix_of_the_broker_is_rejected():
+    app = create_app(broker=URL, broker_transport_options={"global_keyprefix": "staging"})
+    with pytest.raises(ValueError, match=r"global_keyprefix .* namespace="):
+        app.send_task("work")
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import runpy
 import signal
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from datetime import timedelta
 from functools import partial
 from importlib import import_module
@@ -19,7 +19,7 @@ import pytest
 
 django = pytest.importorskip("django", reason="requires pip install '.[django]'")
 
-from asgiref.sync import async_to_sync  # noqa: E402
+from asgiref.sync import async_to_sync, sync_to_async  # noqa: E402
 from django.conf import settings  # noqa: E402
 from django.core import checks  # noqa: E402
 from django.core.exceptions import ImproperlyConfigured  # noqa: E402
@@ -29,16 +29,18 @@ from django.test import override_settings  # noqa: E402
 from django.utils import timezone  # noqa: E402
 
 from raftd.cli.security.roles import describe_settings  # noqa: E402
-from raftd.client import Refused  # noqa: E402
+from raftd.client import Client, Refused  # noqa: E402
 from raftd.client.calls.rights import ReadRights  # noqa: E402
 from raftd.django import api, run_task  # noqa: E402
 from raftd.django.api import InvalidTask, TaskResultDoesNotExist, signals  # noqa: E402
 from raftd.django.worker import run_task_like_request  # noqa: E402
-from raftd.testing import run_jobs  # noqa: E402
-from raftd.testing.local_cluster import wait_for  # noqa: E402
+from raftd.tasks import App  # noqa: E402
+from raftd.testing import run_jobs, run_tasks  # noqa: E402
+from raftd.testing.local_cluster import LocalCluster, wait_for  # noqa: E402
+from raftd.work.outcome import Attempt  # noqa: E402
 from tests.clusters.frameworks.harness import kill  # noqa: E402
 from tests.clusters.frameworks.shop import settings as shop  # noqa: E402
-from tests.packages.client.harness import record_puts  # noqa: E402
+from tests.packages.client.harness import record_puts, url  # noqa: E402
 
 BACKEND = shop.TASKS["default"]
 RETAIN = {"retain_s": 600}
@@ -151,6 +153,39 @@ def test_task_fails_after_its_last_attempt(tasks, work, raftd, dead_letter, atte
     assert result.finished_at is not None
 
 
+@pytest.mark.parametrize(("policy", "attempts"), [({}, 10), ({"max_attempts": 12}, 12)])
+def test_attempts_are_limited_unless_the_policy_limits_them(tasks, work, raftd, policy, attempts):
+    raftd.set_policy("default", {"dead_letter": "default.dead", **policy})
+    result = tasks.fail.enqueue(99)
+    assert sum(len(work()) for _ in range(13)) == attempts
+    assert (refresh(result).status, result.attempts) == ("FAILED", attempts)
+    assert result.errors[-1].exception_class is tasks.OutOfStock
+    assert raftd.peek(job_id(result)).tube == "default.dead"
+    raftd.replay_jobs(raftd.find("default.dead"))
+    assert [run.outcome for run in work()] == ["failed"]
+
+
+def test_task_does_not_start_after_ten_attempts_that_its_worker_has_not_ended(tasks, work, raftd):
+    result = tasks.echo.enqueue()
+    for _ in range(10):
+        raftd.reserve("default").fail("the process has crashed", 0)
+    assert [run.outcome for run in work()] == ["dead-lettered"]
+    assert refresh(result).status == "FAILED"
+
+
+@pytest.mark.parametrize(("policy", "delay_s"), [({}, 81), ({"backoff": [600]}, 600)])
+def test_delay_triples_unless_the_policy_has_a_backoff(tasks, raftd, policy, delay_s):
+    result = tasks.fail.enqueue(99)
+    for _ in range(4):
+        raftd.reserve("default").fail("", 0)
+    raftd.set_policy("default", RETAIN | policy)
+    attempt = Attempt(raftd.reserve("default"))
+    attempt.call(run_task)
+    attempt.conclude(retry_delay_s=None)
+    attempt.report(wait=True)
+    assert raftd.peek(job_id(result)).left == pytest.approx(delay_s, rel=0.25)
+
+
 @pytest.mark.parametrize(
     ("name", "status", "errors"),
     [
@@ -203,7 +238,7 @@ def test_signals_are_sent_and_their_receivers_cannot_fail_a_task(tasks, work):
 
 
 def test_results_that_do_not_exist(tasks, work, raftd):
-    raftd.set_policy("default", None)
+    raftd.set_policy("default", {"retain_s": 0})
     finished = tasks.echo.enqueue()
     work()
     waiting, key = tasks.echo.enqueue(), "0" * 32
@@ -211,6 +246,49 @@ def test_results_that_do_not_exist(tasks, work, raftd):
     for id in finished.id, f"{job_id(waiting)}-{key}", f"{other}-{key}", f"{'9' * 30}-{key}", "", 7:
         with pytest.raises(TaskResultDoesNotExist, match="retain_s"):
             tasks.echo.get_result(id)
+
+
+def test_result_is_kept_without_a_policy(tasks, work, raftd):
+    raftd.set_policy("default", None)
+    finished = tasks.echo.enqueue()
+    work()
+    assert tasks.echo.get_result(finished.id).status == "SUCCESSFUL"
+
+
+@pytest.mark.parametrize(("retain_s", "cause"), [(0, "not retained"), (0.001, "has expired")])
+def test_missing_result_has_its_cause(tasks, work, raftd, retain_s, cause):
+    raftd.set_policy("default", {"retain_s": retain_s})
+    finished = tasks.echo.enqueue()
+    work()
+    wait_for(lambda: raftd.wait(job_id(finished)).result_gone, 20)
+    with pytest.raises(TaskResultDoesNotExist, match=cause):
+        tasks.echo.get_result(finished.id)
+
+
+def test_result_that_is_too_large_has_its_cause(tasks, work):
+    finished = tasks.echo.enqueue("x" * 600_000)  # the result contains the call too
+    work()
+    with pytest.raises(TaskResultDoesNotExist, match="too large"):
+        tasks.echo.get_result(finished.id)
+
+
+@pytest.mark.extended
+def test_evicted_result_has_its_cause(tasks, tmp_path):
+    with LocalCluster(tmp_path, 1, max_memory_bytes=4 << 20) as cluster, ExitStack() as stack:
+        queue = stack.enter_context(Client(address := url(cluster)))
+        backends = {"default": {**BACKEND, "OPTIONS": {"URL": address}}}
+        stack.enter_context(override_settings(TASKS=backends))
+        finished = tasks.echo.enqueue()
+        run_jobs(address, "default", run_task)
+
+        def flood():
+            queue.put("flood", "")
+            queue.reserve("flood").delete(bytes(500_000))
+            return queue.wait(job_id(finished)).result_gone
+
+        wait_for(flood, 20)
+        with pytest.raises(TaskResultDoesNotExist, match="was evicted"):
+            tasks.echo.get_result(finished.id)
 
 
 def test_missing_result_can_be_hidden_from_the_user(tasks, monkeypatch):
@@ -242,9 +320,9 @@ def test_task_is_enqueued_on_commit(tasks, raftd):
 def configure(tasks, node_url):
     """A function that sets `ENQUEUE_ON_COMMIT` for the rest of a test."""
 
-    def configure(value, alias="default"):
+    def configure(value):
         backend = {**BACKEND, "OPTIONS": {"URL": node_url, "ENQUEUE_ON_COMMIT": value}}
-        stack.enter_context(override_settings(TASKS={"default": backend, alias: backend}))
+        stack.enter_context(override_settings(TASKS={"default": backend}))
 
     with ExitStack() as stack:
         yield configure
@@ -266,8 +344,8 @@ def test_printed_settings_send_no_task_after_a_rollback(tasks, raftd, node_url, 
     assert find_arguments(raftd) == [False]
 
 
-@pytest.mark.parametrize("value", [True, "True", "1"])
-def test_option_defers_tasks_until_the_commit(tasks, work, raftd, configure, value):
+@pytest.mark.parametrize("value", [None, True, "True", "1"])
+def test_tasks_are_deferred_until_the_commit(tasks, work, raftd, configure, value):
     configure(value)
     announced = []
 
@@ -339,17 +417,12 @@ def test_deferred_task_waits_for_all_databases(tasks, raftd, configure):
     assert find_arguments(raftd) == [False]
 
 
-@pytest.mark.parametrize(("value", "warnings"), [(None, 1), (False, 0), ("False", 0)])
-def test_enqueue_in_a_transaction_warns_once(tasks, raftd, configure, caplog, value, warnings):
-    configure(value, alias := uuid4().hex)
-    task = tasks.echo.using(backend=alias)
-    task.enqueue(1)
-    assert "ENQUEUE_ON_COMMIT" not in caplog.text
+@pytest.mark.parametrize("value", [False, "False"])
+def test_option_enqueues_before_the_commit(tasks, raftd, configure, value):
+    configure(value)
     with transaction.atomic():
-        task.enqueue(2)
-        task.enqueue(3)
-        assert find_arguments(raftd) == [1, 2, 3]
-    assert caplog.text.count("ENQUEUE_ON_COMMIT") == warnings
+        tasks.echo.enqueue(1)
+        assert find_arguments(raftd) == [1]
 
 
 def test_invalid_options_are_reported_before_the_commit(tasks, configure):
@@ -361,14 +434,94 @@ def test_invalid_options_are_reported_before_the_commit(tasks, configure):
         tasks.echo.enqueue()
 
 
+@pytest.fixture
+def index(tasks, node_url):
+    """A typed task."""
+    return App(uuid4().hex, url=node_url).task(name="index")(lambda id: None)
+
+
+def list_ids(raftd, task):
+    return [job.json["id"] for job in raftd.find(task.tube)]
+
+
+def put_in_savepoints(task):
+    for id in 1, 2, 3:
+        with transaction.atomic():
+            task.put_on_success(id)
+            transaction.set_rollback(id == 2)
+
+
+@pytest.mark.parametrize("rolls_back", [False, True])
+@pytest.mark.parametrize(
+    "blocks",
+    ["batch atomic", "atomic batch", "batch atomic batch", "atomic batch batch", "batch other"],
+)
+def test_batch_puts_only_committed_jobs(index, raftd, blocks, rolls_back):
+    alias = "other" if "other" in blocks else "default"
+    with ExitStack() as stack:
+        for name in blocks.split():
+            stack.enter_context(index.app.batch() if name == "batch" else transaction.atomic(alias))
+        put_in_savepoints(index)
+        transaction.set_rollback(rolls_back, alias)
+    assert list_ids(raftd, index) == ([] if rolls_back else [1, 3])
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_batch_waits_for_a_later_commit(index, raftd, is_async, has_failed):
+    def put():
+        index.put_on_success(1)
+        assert not has_failed
+
+    async def put_from_coroutine():
+        async with index.app.batch():
+            await sync_to_async(put)()
+
+    with transaction.atomic():
+        with pytest.raises(AssertionError) if has_failed else nullcontext():
+            if is_async:
+                async_to_sync(put_from_coroutine)()
+            else:
+                with index.app.batch():
+                    put()
+        assert list_ids(raftd, index) == []
+    assert list_ids(raftd, index) == ([] if has_failed else [1])
+
+
+def test_batch_does_not_wait_for_a_commit_that_django_cannot_report(index, raftd, monkeypatch):
+    connection.close()
+    monkeypatch.setitem(connection.settings_dict, "AUTOCOMMIT", False)
+    with index.app.batch(), transaction.atomic():
+        index.put_on_success(1)
+    assert list_ids(raftd, index) == [1]
+
+
+@pytest.mark.parametrize("has_batch", [False, True])
+def test_typed_task_puts_only_committed_jobs(index, raftd, node_url, has_batch):
+    app = App(uuid4().hex, url=node_url)
+
+    @app.task
+    def load() -> None:
+        with app.batch() if has_batch else nullcontext(), transaction.atomic():
+            put_in_savepoints(index)
+
+    load.put_sync()
+    run_tasks(node_url, app)
+    assert list_ids(raftd, index) == [1, 3]
+    load.put_sync()
+    with transaction.atomic():  # as in a TestCase
+        run_tasks(node_url, app)
+        assert list_ids(raftd, index).count(1) == 2
+
+
 @pytest.mark.parametrize(
     ("max_attempts", "levels"),
-    [(None, ["ERROR", "WARNING", "WARNING"]), (3, ["WARNING", "WARNING", "ERROR"])],
+    [(None, ["WARNING"] * 9 + ["ERROR"]), (3, ["WARNING", "WARNING", "ERROR"])],
 )
 def test_one_failure_of_a_task_is_an_error(tasks, work, raftd, caplog, max_attempts, levels):
     """Django's handler for the mail to ADMINS accepts only errors."""
     raftd.set_policy("default", {"max_attempts": max_attempts})
-    tasks.fail.enqueue(9)
+    tasks.fail.enqueue(99)
     for _ in levels:
         work()
     tasks.end_with.enqueue("bury")
@@ -480,7 +633,6 @@ def test_queue_must_have_the_name_of_a_tube(tasks):
         ("--backend=other", "no backend 'other'"),
         ("--queue=other", "'other' is not in the QUEUES"),
         ("--concurrency=0", "--concurrency"),
-        ("--threads=0", "--threads"),
     ],
 )
 def test_command_rejects_invalid_options(tasks, argument, error):
@@ -488,10 +640,9 @@ def test_command_rejects_invalid_options(tasks, argument, error):
         call_command("raftd_worker", argument)
 
 
-@pytest.mark.parametrize("keyword", ["concurrency", "threads"])
-def test_command_accepts_both_names_of_the_concurrency_as_keywords(tasks, keyword):
+def test_command_accepts_options_as_keywords(tasks):
     with pytest.raises(CommandError, match=r"at least the value of --concurrency \(4\)"):
-        call_command("raftd_worker", prefetch=2, **{keyword: 4})
+        call_command("raftd_worker", prefetch=2, concurrency=4)
 
 
 @pytest.mark.load

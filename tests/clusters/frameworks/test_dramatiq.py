@@ -388,7 +388,8 @@ def test_tube_with_max_attempts_does_not_discard_a_retry(broker, raftd, worker):
     assert len(runs) == 2
 
 
-def test_prefetched_message_does_not_start_after_its_time_to_live(broker, raftd):
+@pytest.mark.parametrize("outcome", ["expired", "cancelled"])
+def test_prefetched_message_does_not_start_after_its_job_has_ended(broker, raftd, outcome):
     started, may_return = [], threading.Event()
 
     def work(name):
@@ -396,17 +397,23 @@ def test_prefetched_message_does_not_start_after_its_time_to_live(broker, raftd)
         may_return.wait(60)
 
     actor = dramatiq.actor(work, broker=broker, queue_name="perishable")
+    ttl_s = 0.3 if outcome == "expired" else None
     worker = dramatiq.Worker(broker, worker_timeout=100, worker_threads=1)
     worker.start()
     try:
         actor.send("first")
         wait_for(lambda: started)
         with suspend_expiry():
-            id = raftd.put("perishable", actor.message("late").encode(), ttl=0.3)
+            id = raftd.put("perishable", actor.message("late").encode(), ttl=ttl_s)
             wait_for(worker.work_queue.qsize)
-        time.sleep(0.3)  # the time to live
+        if ttl_s:
+            time.sleep(ttl_s)
+        else:
+            (job,) = worker.consumers["perishable"].consumer._waiting.values()
+            raftd.cancel(id)
+            wait_for(lambda: job.cancelled)
         may_return.set()
-        assert (raftd.wait(id, 10).outcome, started) == ("expired", ["first"])
+        assert (raftd.wait(id, 10).outcome, started) == (outcome, ["first"])
     finally:
         may_return.set()
         worker.stop()

@@ -27,8 +27,8 @@ from raftd.client.brokers.put_batch import PutBatch, find_batch  # noqa: E402
 from raftd.client.calls.attempts import TaskAttempt  # noqa: E402
 from raftd.client.calls.puts import is_broker_follow_up  # noqa: E402
 from raftd.client.core.core import Core  # noqa: E402
-from raftd.schema import replies as r  # noqa: E402
-from raftd.schema.operations import Put  # noqa: E402
+from raftd.protocol.schema import replies as r  # noqa: E402
+from raftd.protocol.schema.operations import Put  # noqa: E402
 from raftd.testing.local_cluster import LocalCluster, wait_for  # noqa: E402
 from tests.clusters.frameworks import fan_outs  # noqa: E402
 from tests.clusters.frameworks.fan_outs import create_members, needs_batch  # noqa: E402

@@ -24,10 +24,10 @@ from raftd.client.brokers.batches import call_all  # noqa: E402
 from raftd.client.brokers.follow_ups import publish  # noqa: E402
 from raftd.client.brokers.put_batch import PutBatch, batch_puts  # noqa: E402
 from raftd.client.calls import tubes as tube_calls  # noqa: E402
+from raftd.common.limits import MAX_CREDIT  # noqa: E402
 from raftd.kombu import from_tube, routes, to_tube  # noqa: E402
 from raftd.kombu.transport import _find_url  # noqa: E402
-from raftd.limits import MAX_CREDIT  # noqa: E402
-from raftd.schema.operations import Declare  # noqa: E402
+from raftd.protocol.schema.operations import Declare  # noqa: E402
 from raftd.testing.local_cluster import free_ports, wait_for  # noqa: E402
 from tests.packages.client.harness import reject_operations  # noqa: E402
 
@@ -272,13 +272,6 @@ def test_headers_and_options_of_a_task_apply_to_its_job(connection, raftd):
     job = raftd.peek_next("options")
     assert (job.headers, job.group, job.time_limit) == ({"tenant": "17"}, "customer-17", 30)
     assert job.text.startswith('{"headers": {"task": "add"')
-
-
-def test_cluster_without_headers_accepts_a_task_with_headers(connection, raftd):
-    connection.connect()
-    with patch.object(connection.transport.raftd.core, "_level", 7):
-        connection.Producer().publish("a", routing_key="old", headers={"task": "a", "tenant": "17"})
-    assert raftd.peek_next("old").headers == {}
 
 
 @pytest.mark.extended

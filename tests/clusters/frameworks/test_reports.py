@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import time
 from collections import Counter
 from contextlib import ExitStack
@@ -13,12 +12,9 @@ from urllib.request import urlopen
 import pytest
 
 from raftd.client import Client
-from raftd.schema.levels import TRACKING_LEVEL
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.clusters.frameworks.harness import CeleryWorker
 from tests.packages.client.harness import url
-from tests.releases.versions import RELEASED, find_package
-from tests.support.paths import ROOT
 
 celery = pytest.importorskip("celery", reason="requires pip install '.[celery]'")
 dramatiq = pytest.importorskip("dramatiq", reason="requires pip install '.[dramatiq]'")
@@ -197,19 +193,3 @@ def test_taskiq(cluster, ack_time):
     assert read_counts(cluster, "taskiq") == (1, 2)
     place = "frameworks/test_reports.py in pay"
     assert read_errors(cluster, "taskiq") == {"KeyError: <n>": (place, {"pay": 2})}
-
-
-@pytest.mark.parametrize("ack_time", ["when_received", "when_saved"])
-def test_released_node_deletes_jobs_with_reports(tmp_path, monkeypatch, ack_time):
-    source = find_package(RELEASED[TRACKING_LEVEL])
-    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(map(str, (source, ROOT))))
-    (tmp_path / "ran").touch()
-    with LocalCluster(tmp_path, 1) as cluster, Client(url(cluster)) as client:
-
-        def has_finished():
-            return (tmp_path / "ran").read_text() == "xxx" and client.stats("taskiq").deletes == 3
-
-        client.declare("taskiq")
-        run_taskiq(cluster, AcknowledgeType(ack_time), lambda: wait_for(has_finished, WAIT_S))
-        with pytest.raises(raftd.client.Refused, match="upgrade"):
-            client.errors("taskiq")

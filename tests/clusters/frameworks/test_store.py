@@ -15,7 +15,7 @@ from raftd.client.brokers import result_store as store_module
 from raftd.client.brokers.result_store import AsyncResultStore, ResultStore
 from raftd.client.calls import result_records as record_calls
 from raftd.client.core.core import Core
-from raftd.schema.tube_purposes import RECORD_DELAY_S, to_unique
+from raftd.protocol.schema.tube_purposes import RECORD_DELAY_S, to_unique
 from raftd.testing.local_cluster import wait_for
 
 pytestmark = pytest.mark.slow
@@ -101,14 +101,10 @@ def test_reader_waits_for_a_change_without_reading_or_writing(store, raftd):
     assert (read.call_count, submit.call_count) == (1, 0)
 
 
-@pytest.mark.parametrize("level", [9, 10])
 @pytest.mark.parametrize("key", ["a", "a" * 249, "a" * 300], ids=["short", "boundary", "long"])
-def test_writer_removes_the_signal_and_the_link_of_released_clients(
-    store, raftd, name, monkeypatch, key, level
-):
+def test_write_removes_the_signal_and_the_link_of_released_clients(store, raftd, name, key):
     for kind in ("signal", "link"):
         raftd.put_unique(f"results;{name}", b"", to_unique(key, kind), delay=RECORD_DELAY_S)
-    monkeypatch.setattr(raftd.core, "_level", level)
     store.set(key, b"started", None, is_final=False)
     assert raftd.peek(tube=f"results;{name}", unique=to_unique(key, "signal")) is None
     assert count_values(store) == 2
@@ -126,23 +122,6 @@ def test_reader_waits_for_a_first_value(store, raftd, value):
         store.add("a", value, None)
         assert waited.result() == value
     assert count_values(store) == 2
-
-
-def test_reader_polls_if_the_cluster_cannot_wait_for_values(store, raftd, monkeypatch):
-    store.get("a")  # connect
-    monkeypatch.setattr(raftd.core, "_level", 8)
-    monkeypatch.setattr(store_module, "_FIRST_SEARCH_S", WAIT_S)
-    with (
-        ThreadPoolExecutor() as pool,
-        patch.object(Core, "read", autospec=True, side_effect=Core.read) as read,
-    ):
-        assert store.wait("a", 0.3) is None
-        assert read.call_count <= 4  # the first read can take all of the time
-        read.reset_mock()
-        waited = pool.submit(store.wait, "a", WAIT_S)
-        wait_for(lambda: read.call_count >= 2, WAIT_S)
-        store.set("a", b"done", None)
-        assert waited.result() == b"done"
 
 
 def test_wait_for_an_oversized_key_is_rejected(raftd):

@@ -620,6 +620,28 @@ def test_prefetched_task_does_not_start_after_its_time_to_live(node_url, raftd):
     assert (raftd.wait(asyncio.run(run()), 10).outcome, started) == ("expired", ["first", "next"])
 
 
+def test_prefetched_task_does_not_start_after_its_cancellation(node_url, raftd):
+    broker, started = RaftdBroker(node_url, tube="taskiq-cancelled"), []
+
+    @broker.task
+    async def work():
+        started.append(True)
+
+    async def run():
+        messages, receiver = broker.listen(), Receiver(broker, max_async_tasks=1)
+        await work.kiq()
+        message = await anext(messages)
+        job = message.attempt._job
+        raftd.cancel(job.id)
+        await asyncio.to_thread(wait_for, lambda: job.cancelled)
+        await asyncio.wait([asyncio.create_task(receiver.callback(message))])
+        ending = await asyncio.to_thread(raftd.wait, job.id, 10)
+        await broker.shutdown()
+        return ending.outcome
+
+    assert (asyncio.run(run()), started) == ("cancelled", [])
+
+
 @pytest.mark.parametrize(
     ("prefetch", "limits", "reserved"),
     [

@@ -13,14 +13,14 @@ import pytest
 
 from raftd import __version__
 from raftd.client import Client
-from raftd.client.admin_connection import AdminConnection
-from raftd.schema.levels import FEATURE_LEVEL
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.schema.levels import FEATURE_LEVEL
+from raftd.protocol.wire.client import StatusRequest
 from raftd.testing.local_cluster import LocalCluster, wait_for
-from raftd.wire.client import StatusRequest
 from tests.clusters.frameworks import backlog, upgrade
 from tests.clusters.frameworks.harness import start_workers
 from tests.packages.client.harness import url
-from tests.releases.versions import RELEASED, find_package
+from tests.releases.versions import SUPPORTED, find_package
 from tests.support.paths import ROOT
 
 for framework in backlog.CREATE:
@@ -28,8 +28,6 @@ for framework in backlog.CREATE:
 
 pytestmark = [pytest.mark.load, pytest.mark.wide]
 
-#: The last release, and the last release whose upgrade raises the feature level.
-LEVELS = sorted({max(RELEASED), max(level for level in RELEASED if level < FEATURE_LEVEL)})
 #: The workflows that end before the upgrade, that span it, and that each version starts after it.
 NAMES = ("finished", "unfinished", "released", "current")
 STEPS = [
@@ -43,9 +41,9 @@ def read_status(cluster):
         return connection.send_request(StatusRequest(1)).reply
 
 
-@pytest.mark.parametrize("level", LEVELS)
-def test_released_workers_and_results_outlast_an_upgrade(tmp_path, monkeypatch, level):
-    source = find_package(RELEASED[level])
+@pytest.mark.parametrize("release", SUPPORTED, ids=str)
+def test_released_workers_and_results_outlast_an_upgrade(tmp_path, monkeypatch, release):
+    source = find_package(release)
     released, current = os.pathsep.join(map(str, (source, ROOT))), str(ROOT)
 
     def run(path, *arguments):
@@ -63,7 +61,7 @@ def test_released_workers_and_results_outlast_an_upgrade(tmp_path, monkeypatch, 
             start_workers(stack, cluster)
         cluster.leader()
         queue = stack.enter_context(Client(url(cluster), timeout=upgrade.WAIT_S))
-        wait_for(lambda: read_status(cluster).feature_level == level)
+        wait_for(lambda: read_status(cluster).feature_level == release.level)
         queue.set_policy("default", {"retain_s": 600})
         run(released, "send", "finished")
         run(released, "read", "finished")

@@ -7,7 +7,7 @@ import shlex
 from contextlib import contextmanager
 from textwrap import dedent
 
-from raftd.pki.authority import write
+from raftd.server.pki.authority import write
 from tests.clusters.secure import SecureCluster
 from tests.support import forks
 

@@ -19,7 +19,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
-from raftd.client.tls import TlsFiles
+from raftd.protocol.connection.tls import TlsFiles
 from raftd.testing.local_cluster import free_ports, wait_for
 from tests.clusters.daemon.harness import try_connect
 from tests.clusters.harness import LineClient, ProcessCluster

@@ -10,7 +10,7 @@ import pytest
 
 from raftd.testing.local_cluster import wait_for
 from tests.clusters.daemon.harness import configure, probe, serve
-from tests.packages.backups.harness import read_jobs
+from tests.packages.server.backups.harness import read_jobs
 from tests.support import forks
 
 pytestmark = [pytest.mark.extended, pytest.mark.slow]

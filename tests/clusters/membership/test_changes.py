@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.errors import LocalError
+from raftd.common.errors import LocalError
 from raftd.testing.local_cluster import LocalCluster, LocalNode, wait_for
 from tests.clusters.harness import ProcessCluster
 from tests.support import forks
@@ -42,13 +42,13 @@ class GrowingCluster(ProcessCluster):
 
     def raftd(self, *arguments: str, at: int = 1) -> subprocess.CompletedProcess[str]:
         listener = "127.0.0.1:{}".format(self.addresses[at]["client"])
-        return forks.run("raftd", *arguments, "--endpoint", listener)
+        return forks.run("raftd", *arguments, "--url", listener)
 
     def members(self, at: int = 1) -> dict[int, str]:
         result = self.raftd("member", "list", "--json", at=at)
         if result.returncode:
             return {}
-        return {row["node"]: row["as"] for row in json.loads(result.stdout)["members"]}
+        return {row["node"]: row["state"] for row in json.loads(result.stdout)["members"]}
 
     def change_member(self, verb: str, node: int, *arguments: str, at: int = 1) -> None:
         """Run `raftd member add` or `remove` until it succeeds.

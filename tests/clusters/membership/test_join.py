@@ -65,7 +65,7 @@ def run_node(cluster: ProcessCluster, arguments: list[str]) -> Iterator[forks.Fo
 
 def list_members(cluster: ProcessCluster) -> dict[int, str]:
     listed = json.loads(run("member", "list", "--json", "--config", str(cluster.config)).stdout)
-    return {row["node"]: row["as"] for row in listed["members"]}
+    return {row["node"]: row["state"] for row in listed["members"]}
 
 
 def has_ready_jobs(port: int, ready: int) -> bool:
@@ -304,7 +304,7 @@ def test_member_list_skips_a_node_that_does_not_reply(tmp_path: Path):
 def test_error_for_a_line_listener_suggests_the_client_listener(tmp_path: Path):
     with ProcessCluster(tmp_path, 1) as cluster:
         cluster.leader()
-        result = run("member", "list", "--endpoint", ":".join(map(str, cluster.line_address(1))))
+        result = run("member", "list", "--url", ":".join(map(str, cluster.line_address(1))))
         assert (
             result.returncode,
             "is this a client port?" in result.stderr,

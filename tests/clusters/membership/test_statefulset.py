@@ -16,9 +16,9 @@ import pytest
 from raftd.cli.support.cluster_options import ClusterClient
 from raftd.client.blocking import Client
 from raftd.common.addresses import SLOTS
-from raftd.limits import PEER_TCP_TIMEOUT_MS
+from raftd.common.limits import PEER_TCP_TIMEOUT_MS
+from raftd.protocol.wire.client import MembersRequest
 from raftd.testing.local_cluster import wait_for
-from raftd.wire.client import MembersRequest
 from tests.clusters.membership.statefulset import ISOLATED, NAMESPACE, REMOVE_AFTER_S, StatefulSet
 from tests.support.paths import ROOT
 

@@ -72,13 +72,13 @@ def test_failed_transfer_reports_the_reason(tmp_path):
             (leader, "is already the leader"),
             (9, "is not a voter; the voters are 1, 2, 3"),
         ):
-            result = raftd("leader", "transfer", str(target), "--endpoint", endpoint)
+            result = raftd("leader", "transfer", str(target), "--url", endpoint)
             assert (result.returncode, reason in result.stderr) == (1, True), result
         cluster.kill(stopped)
         wait_for(
             lambda: (
                 "no reply from node"
-                in raftd("leader", "transfer", str(stopped), "--endpoint", endpoint).stderr
+                in raftd("leader", "transfer", str(stopped), "--url", endpoint).stderr
             ),
             description="the detection of the stopped node",
         )
@@ -87,7 +87,7 @@ def test_failed_transfer_reports_the_reason(tmp_path):
             "leader",
             "transfer",
             "1",
-            "--endpoint",
+            "--url",
             "127.0.0.1:{}".format(cluster.addresses[stopped]["client"]),
         )
         assert (result.returncode, "no node is reachable" in result.stderr) == (1, True)
@@ -95,7 +95,7 @@ def test_failed_transfer_reports_the_reason(tmp_path):
             "leader",
             "transfer",
             "1",
-            "--endpoint",
+            "--url",
             "127.0.0.1:{}".format(cluster.addresses[leader]["line"]),
             "--timeout",
             "2",

@@ -12,10 +12,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Self
 
-from raftd.client.admin_connection import AdminConnection
-from raftd.server.connection import CLIENT_SHARE_MS
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.wire.client import Status, StatusRequest
+from raftd.server.listeners.connection import CLIENT_SHARE_MS
 from raftd.testing.local_cluster import LocalNode
-from raftd.wire.client import Status, StatusRequest
 from tests.clusters.harness import ProcessCluster
 from tests.clusters.speed import slowness
 from tests.clusters.web.harness import get_metrics

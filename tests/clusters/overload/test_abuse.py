@@ -19,7 +19,7 @@ from click.testing import CliRunner
 
 from raftd.cli.main import main
 from raftd.lab.bench.loaders.generator import LoadResult, Spec
-from raftd.server.client_limits import RESERVED_DESCRIPTORS
+from raftd.server.listeners.client_limits import RESERVED_DESCRIPTORS
 from raftd.testing.local_cluster import LocalNode, free_ports, wait_for
 from tests.clusters.harness import Closed, LineClient, ProcessCluster
 from tests.clusters.overload.harness import Observer, print_result

@@ -7,11 +7,11 @@ import urllib.request
 from pathlib import Path
 
 from raftd.client import Client
-from raftd.client.admin_connection import AdminConnection
-from raftd.wire.client import BackupReply, BackupRequest
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.wire.client import BackupReply, BackupRequest
 from tests.clusters.secure import SecureCluster
-from tests.packages.backups.harness import body
 from tests.packages.cli.harness import run
+from tests.packages.server.backups.harness import body
 
 #: Enough for a body file that the next snapshot does not merge with another.
 JOBS = {id: body(id) for id in range(1, 81)}

@@ -8,8 +8,8 @@ import pytest
 
 from raftd.testing.local_cluster import wait_for
 from tests.clusters.harness import ProcessCluster
-from tests.packages.backups.harness import body
 from tests.packages.cli.harness import run
+from tests.packages.server.backups.harness import body
 
 pytestmark = pytest.mark.load
 

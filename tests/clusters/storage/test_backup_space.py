@@ -20,7 +20,7 @@ from tests.clusters.storage.harness import MEBI, get_free_bytes, mount_small_dis
 RESERVE = 8 * MEBI
 TWISTD = """
 from msgspec.structs import replace
-from raftd import limits
+from raftd.common import limits
 limits.LIMITS = replace(limits.LIMITS, backup_ticks=0)
 from twisted.scripts.twistd import run
 run()

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.errors import LocalError
+from raftd.common.errors import LocalError
 from raftd.lab.bench.capacity import measure_disk
 from raftd.testing.local_cluster import wait_for
 from tests.clusters.harness import LineClient, ProcessCluster

@@ -10,10 +10,10 @@ from operator import itemgetter
 
 import pytest
 
-from raftd.backups.encryption import is_encrypted
+from raftd.server.backups.encryption import is_encrypted
 from raftd.testing.local_cluster import wait_for
 from tests.clusters.storage.filled_cluster import JOBS, FilledCluster
-from tests.packages.backups.harness import BODY_BYTES, read_jobs
+from tests.packages.server.backups.harness import BODY_BYTES, read_jobs
 
 pytestmark = pytest.mark.load
 

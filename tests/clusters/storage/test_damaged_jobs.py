@@ -41,7 +41,7 @@ def workers(cluster):
 
 
 def start_worker(workers):
-    workers.start("handler:work", "--threads", "4")
+    workers.start("handler:work", "--concurrency", "4")
 
 
 def wait_for_jobs(workers, ids):

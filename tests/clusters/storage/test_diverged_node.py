@@ -7,14 +7,14 @@ import json
 import pytest
 
 from raftd.client import Client
-from raftd.jobs.snapshot.read import load
-from raftd.jobs.snapshot.write import dump
-from raftd.storage.filesystem import RealFileSystem
-from raftd.storage.snapshots import SnapshotReader, encode
+from raftd.server.jobs.snapshot.read import load
+from raftd.server.jobs.snapshot.write import dump
+from raftd.server.storage.filesystem import RealFileSystem
+from raftd.server.storage.snapshots import SnapshotReader, encode
 from raftd.testing.local_cluster import wait_for
 from tests.clusters.storage.filled_cluster import JOBS, FilledCluster
-from tests.packages.backups.harness import read_jobs
 from tests.packages.cli.harness import run
+from tests.packages.server.backups.harness import read_jobs
 
 pytestmark = pytest.mark.load
 

@@ -8,7 +8,7 @@ import pytest
 
 from raftd.client import Client, Unreachable
 from tests.clusters.skewed_cluster import SkewedCluster
-from tests.packages.backups.harness import invoke
+from tests.packages.server.backups.harness import invoke
 
 kombu = pytest.importorskip("kombu", reason="requires kombu: pip install '.[celery]'")
 

@@ -10,14 +10,14 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from raftd.client.admin_connection import AdminConnection
-from raftd.client.credentials import CredentialFiles
 from raftd.common.passwords import hash_token
-from raftd.schema import replies as r
-from raftd.schema import users as g
-from raftd.schema.users import ALL_TUBES, Grant, Right
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.connection.credentials import CredentialFiles
+from raftd.protocol.schema import replies as r
+from raftd.protocol.schema import users as g
+from raftd.protocol.schema.users import ALL_TUBES, Grant, Right
+from raftd.protocol.wire import client as w
 from raftd.testing.local_cluster import wait_for
-from raftd.wire import client as w
 from tests.clusters.harness import ProcessCluster
 
 pytestmark = [pytest.mark.extended, pytest.mark.slow]

@@ -12,9 +12,9 @@ from contextlib import suppress
 
 import pytest
 
-from raftd.limits import DEFAULT_JOB_BYTES, MAX_HTTP_BODY_BYTES
+from raftd.common.limits import DEFAULT_JOB_BYTES, MAX_HTTP_BODY_BYTES
+from raftd.server.web.http.site import HTTP_BODY_SLACK, MAX_BUFFERED_BODY_BYTES
 from raftd.testing.local_cluster import wait_for
-from raftd.web.http.site import HTTP_BODY_SLACK, MAX_BUFFERED_BODY_BYTES
 from tests.clusters.harness import ProcessCluster
 from tests.clusters.web.harness import get_metrics
 

@@ -113,7 +113,7 @@ class Namespace:
             ready = self.get("statefulset raftd")["status"].get("readyReplicas")
             result = self.try_run(f"kubectl exec raftd-0 -- raftd member list --json {CONFIG}")
             members = [] if result.returncode else json.loads(result.stdout)["members"]
-            voters = {member["node"] for member in members if member["as"] == "voter"}
+            voters = {member["node"] for member in members if member["state"] == "voter"}
             return ready == len(voters) == len(members) == count and voters
 
         return wait_until(find_voters, f"{count} voters")

@@ -6,7 +6,7 @@ import time
 from itertools import count
 
 from raftd.client import Client
-from raftd.errors import RaftdError
+from raftd.common.errors import RaftdError
 
 TUBE = "shop.load"
 #: The producer waits while this file exists.

@@ -1,4 +1,4 @@
-"""A release with a stand-in for cert-manager, and upgrades from an older chart and base."""
+"""A release with a stand-in for cert-manager, and upgrades from the released chart and base."""
 
 from __future__ import annotations
 
@@ -14,14 +14,15 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from raftd.pki.authority import CertifiedKey
+from raftd.server.pki.authority import CertifiedKey
 from tests.deployment.kubernetes.harness import IMAGE, find_yaml, wait_until
 from tests.deployment.kubernetes.ledger import Ledger
-from tests.deployment.kubernetes.platforms import TRACKING_LABEL, list_values
+from tests.deployment.kubernetes.platforms import list_values
 from tests.deployment.kubernetes.release import CREDENTIALS, save_files
 from tests.support.paths import ROOT
 
-_COMMITS = {"0.5.0": "55e065eb", "0.6.0": "ca79c164"}
+#: The commit of 0.8.0.
+_COMMIT = "1161f3f5"
 _USAGES = {
     "server auth": ExtendedKeyUsageOID.SERVER_AUTH,
     "client auth": ExtendedKeyUsageOID.CLIENT_AUTH,
@@ -121,36 +122,35 @@ def use_cert_manager(namespace):
     assert not namespace.get("pvc,secrets")["items"]
 
 
-def _save_examples(namespace, version, *names):
-    old = subprocess.check_output(["git", "archive", f"{_COMMITS[version]}:conf", *names], cwd=ROOT)
+def _save_examples(namespace, *names):
+    old = subprocess.check_output(["git", "archive", f"{_COMMIT}:conf", *names], cwd=ROOT)
     subprocess.run(["tar", "--extract"], input=old, cwd=namespace.directory, check=True)
 
 
 def upgrade_old_chart(namespace):
-    """Install the chart of 0.6.0, and upgrade it with unchanged values while jobs run."""
+    """Install the chart of 0.8.0, and upgrade it with unchanged values while jobs run."""
 
     def read_state():
         secrets = ("raftd-authority", "raftd-node-1", "raftd-user-shop")
         keys = [namespace.read_secret(name, "tls.key") for name in secrets]
         return keys, list_values(namespace)
 
-    _save_examples(namespace, "0.6.0", "helm", "monitoring")  # the chart links to the alerts
+    _save_examples(namespace, "helm", "monitoring")  # the chart links to the alerts
     save_files(namespace, prune=False, **yaml.safe_load(find_yaml("Change the values")))
     namespace.run("helm install raftd ./helm --values values.yaml --wait --wait-for-jobs")
     namespace.administer("tube set shop.manual max_attempts=3")
     before, ledger = read_state(), Ledger(namespace)
-    assert "0.6.0" in namespace.administer("status")
-    with ledger.measure("upgrade of the chart from 0.6.0", has_limit=True):
+    assert "0.8.0" in namespace.administer("status")
+    with ledger.measure("upgrade of the chart from 0.8.0", has_limit=True):
         namespace.follow("Install the chart", only=slice(1))
         namespace.follow("Change the values")
-    assert "0.6.0" not in namespace.administer("status")
+    assert "0.8.0" not in namespace.administer("status")
     assert read_state() == before
-    assert not namespace.get(f"secrets --selector {TRACKING_LABEL}=raftd")["items"]
     ledger.check()
 
 
 def upgrade_old_base(namespace):
-    """Install the base of 0.5.0, and upgrade it while jobs run."""
+    """Install the base of 0.8.0, and upgrade it while jobs run."""
 
     def adapt():
         namespace.run(f"""cd kubernetes
@@ -158,9 +158,8 @@ def upgrade_old_base(namespace):
             sed -i -E 's/\\.default\\b/.{namespace.name}/' raftd.yaml
             sed -i 's,localhost/raftd,{IMAGE},' kustomization.yaml""")
 
-    _save_examples(namespace, "0.5.0", "kubernetes")
+    _save_examples(namespace, "kubernetes")
     adapt()
-    namespace.run("echo '    newTag: 0.5.0' >>kubernetes/kustomization.yaml")
     rollout = {"kubectl rollout status statefulset raftd": "sh kubernetes/rollout.sh"}
     namespace.follow("Install the base", rollout, only=slice(1, None))
     namespace.run("rm -r kubernetes")
@@ -173,11 +172,11 @@ def upgrade_old_base(namespace):
     url = url.replace("=tls/", f"={CREDENTIALS}/")
     namespace.apply(_create_secret("raftd-user-shop", RAFTD_URL=url.encode(), **files))
     ledger = Ledger(namespace)
-    with ledger.measure("upgrade of the base from 0.5.0", has_limit=True):
+    with ledger.measure("upgrade of the base from 0.8.0", has_limit=True):
         namespace.follow("Update the base")
         namespace.run("sh kubernetes/rollout.sh")
     status = namespace.follow("Check the cluster", only=slice(1))
-    assert "0.5.0" not in status, status
+    assert "0.8.0" not in status, status
     namespace.follow("Renew the certificates of the base")
     renewed = (namespace.directory / "tls/node-1.pem").read_text()
     assert namespace.read_secret("raftd-tls", "node-1.pem") == renewed

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import yaml
 
-from raftd.client.admin_connection import AdminConnection
-from raftd.client.credentials import CredentialFiles
-from raftd.client.tls import TlsFiles
-from raftd.errors import LoginFailed, NodeNotListening, NodeUnreachable, NoReply
+from raftd.common.errors import LoginFailed, NodeNotListening, NodeUnreachable, NoReply
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.connection.credentials import CredentialFiles
+from raftd.protocol.connection.tls import TlsFiles
+from raftd.protocol.wire.client import MembersRequest
 from raftd.testing.local_cluster import wait_for
-from raftd.wire.client import MembersRequest
 from tests.clusters.auth.instructions import (
     INSTRUCTION,
     fill_in,

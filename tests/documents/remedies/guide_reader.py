@@ -14,7 +14,7 @@ import pytest
 
 from raftd.cli.docs import find_pages
 from raftd.client import Client
-from raftd.client.tls import TlsFiles
+from raftd.protocol.connection.tls import TlsFiles
 from raftd.testing.local_cluster import LocalCluster
 from tests.documents.shell import find_examples, make_user_environment
 

@@ -16,13 +16,13 @@ import yaml
 
 from raftd.cli.docs import read_section
 from raftd.client import Client
-from raftd.jobs.snapshot.read import load
-from raftd.jobs.snapshot.write import dump
-from raftd.storage.filesystem import RealFileSystem
-from raftd.storage.snapshots import SnapshotReader, encode
+from raftd.server.jobs.snapshot.read import load
+from raftd.server.jobs.snapshot.write import dump
+from raftd.server.storage.filesystem import RealFileSystem
+from raftd.server.storage.snapshots import SnapshotReader, encode
 from raftd.testing.local_cluster import free_ports, wait_for
 from tests.clusters.daemon.harness import TLS, probe
-from tests.packages.backups.harness import body
+from tests.packages.server.backups.harness import body
 from tests.support import forks
 
 AUTOMATIC = {"auto_membership": {}}
@@ -173,7 +173,7 @@ class OperatedCluster:
 
         def are_voters() -> bool:
             listed = self.list_members()
-            roles = {row["node"]: row["as"] for row in listed["members"]}
+            roles = {row["node"]: row["state"] for row in listed["members"]}
             return listed["is_settled"] and roles == dict.fromkeys(ids, "voter")
 
         self.wait_until_ready()

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from raftd.cli.docs import read_section
 from raftd.cli.security.client_files import read_authority
-from raftd.pki.pem import read_certificates
+from raftd.server.pki.pem import read_certificates
 from raftd.testing.local_cluster import wait_for
 from tests.clusters.auth.instructions import INSTRUCTION, fill_in, find_task
 from tests.documents.remedies.certified_cluster import (

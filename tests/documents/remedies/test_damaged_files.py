@@ -9,9 +9,9 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from raftd.storage.filesystem import RealFileSystem
-from raftd.storage.log import parse_name
-from raftd.storage.vote import LogEnd, VoteFile
+from raftd.server.storage.filesystem import RealFileSystem
+from raftd.server.storage.log import parse_name
+from raftd.server.storage.vote import LogEnd, VoteFile
 from raftd.testing.local_cluster import wait_for
 from tests.documents.remedies.operated_cluster import (
     AUTOMATIC,

@@ -100,7 +100,7 @@ def test_task_that_kills_its_worker_is_set_aside_with_its_neighbor(terminal, que
     tube = TUBES[framework]
     save_application(terminal, framework, CRASH)
     terminal.follow(framework, "raftd tube set")
-    terminal.run(f"raftd tube set {tube} --update 'backoff=[0]'")  # instead of six minutes
+    terminal.run(f"raftd tube set {tube} 'backoff=[0]'")  # instead of six minutes
     terminal.run("python send.py innocent fatal")
     for _ in range(5):
         assert count_jobs(queue, f"{tube}.dead", "ready") == 0
@@ -114,7 +114,7 @@ def test_task_that_kills_its_worker_is_set_aside_with_its_neighbor(terminal, que
 
 @pytest.fixture
 def django_project(terminal):
-    """Create a project with the files and the policy of the Django guide."""
+    """Create a project with the files of the Django guide."""
     pytest.importorskip("django", reason="requires pip install '.[django]'")
     terminal.run("django-admin startproject shop .")
     settings = terminal.read("shop/settings.py") + find_file("django", "settings.py")
@@ -125,16 +125,15 @@ def django_project(terminal):
     terminal.write("shop/settings.py", settings)
     terminal.write("tasks.py", tasks)
     terminal.run("python manage.py migrate auth")
-    terminal.follow("django", "raftd tube set")
 
 
 @pytest.mark.usefixtures("django_project")
 def test_dead_django_task_runs_after_a_replay(terminal, queue):
     terminal.follow("django", "python manage.py shell -v 0 -c 'import tasks; tasks.welcome.enqueue")
     (job,) = queue.find("mail")
-    terminal.run("raftd tube set mail --update 'backoff=[0]'")  # instead of half an hour
+    terminal.run("raftd tube set mail 'backoff=[0]'")  # instead of two hours
     terminal.start("python manage.py raftd_worker")
-    wait_for(lambda: count_jobs(queue, "mail.dead", "ready"), WAIT_S)
+    wait_for(lambda: count_jobs(queue, "mail", "buried"), WAIT_S)
     terminal.run("""python manage.py shell -c 'User.objects.create(username="bob")'""")
     terminal.follow("django", "raftd jobs")
     assert "welcome, bob" in queue.wait(job.id, WAIT_S).text

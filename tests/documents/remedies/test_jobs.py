@@ -110,7 +110,6 @@ def test_failed_job_runs_after_a_replay(terminal, queue, policy, ending):
 def test_parent_runs_after_its_buried_child_is_replayed_or_deleted(terminal, queue, remedy, done):
     terminal.save("workflows", "upload.py")
     terminal.save("workflows", "album.py")
-    terminal.follow("workflows", "raftd tube set resize")
     terminal.run("python upload.py beach.jpg hill.jpg")
     child = queue.reserve("resize")
     child.bury(error="needs a person")

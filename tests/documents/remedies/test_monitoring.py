@@ -35,7 +35,7 @@ def is_alarm(terminal, tube):
 
 def test_worker_ends_the_alarm_for_a_job_that_does_not_run(terminal, queue):
     id = int(terminal.follow("troubleshooting", "raftd put mail ada"))
-    terminal.follow("troubleshooting", "raftd tube set mail --update max_wait_s")
+    terminal.follow("troubleshooting", "raftd tube set mail max_wait_s")
     wait_for(lambda: is_alarm(terminal, "mail"), WAIT_S, "the alarm", interval_s=1)
     terminal.follow("troubleshooting", "raftd work --tube mail --exec cat")
     assert queue.wait(id, WAIT_S).outcome == "done"

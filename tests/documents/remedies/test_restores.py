@@ -11,7 +11,7 @@ import sys
 
 import pytest
 
-from raftd.schema.levels import FEATURE_LEVEL
+from raftd.protocol.schema.levels import FEATURE_LEVEL
 from raftd.testing.local_cluster import wait_for
 from tests.documents.remedies.operated_cluster import (
     AUTOMATIC,

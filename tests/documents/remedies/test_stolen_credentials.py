@@ -9,11 +9,11 @@ from contextlib import contextmanager
 
 import pytest
 
-from raftd.client.admin_connection import AdminConnection
-from raftd.client.credentials import CredentialFiles
-from raftd.errors import NoReply
+from raftd.common.errors import NoReply
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.connection.credentials import CredentialFiles
+from raftd.protocol.wire.client import MembersRequest
 from raftd.testing.local_cluster import wait_for
-from raftd.wire.client import MembersRequest
 from tests.clusters.auth.instructions import INSTRUCTION, find_steps, find_task
 from tests.documents.remedies.certified_cluster import (
     ADMITTED,

@@ -38,10 +38,10 @@ def test_quota_slows_only_the_application_that_floods(terminal, queue):
 
 @pytest.mark.parametrize(
     "remedy",
-    ["raftd work --tube mail --exec cat --burst", "raftd tube set mail --update max_jobs=2"],
+    ["raftd work --tube mail --exec cat --burst", "raftd tube set mail max_jobs=2"],
 )
 def test_full_tube_accepts_puts_again(terminal, queue, remedy):
-    terminal.follow("troubleshooting", "raftd tube set mail --update max_jobs")
+    terminal.follow("troubleshooting", "raftd tube set mail max_jobs")
     terminal.follow("troubleshooting", "raftd put mail eve")
     assert "is full" in terminal.follow("troubleshooting", "raftd put mail joe", status=1)
     assert has_text("troubleshooting", "`TubeFull` | run more workers, or raise the limits")
@@ -66,13 +66,13 @@ def test_results_stay_if_they_are_smaller_or_the_nodes_have_more_memory(tmp_path
         ids = client.put_many("reports", ["x"] * 200)
         for _ in ids:
             client.reserve("reports").delete(result=b"x" * result_bytes)
-        evicted = [id for id in ids if len(client.wait(id).body) < result_bytes]
+        evicted = [id for id in ids if client.wait(id).result_gone]
         if evicted:
             output = Terminal(tmp_path, cluster.url).run(f"raftd wait {evicted[0]}", status=None)
-            assert "the result is gone" in output
+            assert "the result was evicted" in output
         return len(evicted)
 
-    assert has_text("troubleshooting", "it was evicted; return smaller results, or add memory")
+    assert has_text("job-behavior", "return smaller results, or add memory")
     with (
         start_site(tmp_path, 1, max_memory_bytes=1 << 20) as cluster,
         Client(cluster.url) as client,
@@ -111,11 +111,11 @@ def test_repeated_put_returns_the_job_of_a_put_whose_outcome_was_unknown(tmp_pat
 
 
 def test_schedule_catches_up_with_one_job_after_an_outage(tmp_path, monkeypatch):
-    assert has_text("schedules", "Add `--catch-up one` to get a single job for them afterwards")
+    assert has_text("schedules", "a schedule puts one job for all the times that it has missed")
     with start_site(tmp_path) as cluster:
         terminal = Terminal(tmp_path, cluster.url)
-        terminal.run("raftd schedule add plain plain --every 3600")
-        terminal.run("raftd schedule add caught caught --every 3600 --catch-up one")
+        terminal.run("raftd schedule add plain plain --every 3600 --catch-up none")
+        terminal.run("raftd schedule add caught caught --every 3600")
         with Client(cluster.url) as client:
             due = wait_for(lambda: client.schedule("plain").next, WAIT_S)
             wait_for(lambda: client.schedule("caught").next, WAIT_S)

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from rich.console import Console
 
-from raftd.errors import LoadError, LocalError
+from raftd.common.errors import LoadError, LocalError
 from raftd.lab.bench import capacity
 from raftd.lab.bench.capacity.load import Backlog
 from raftd.testing.local_cluster import LocalCluster

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from raftd.client import Client
-from raftd.errors import LoadError
+from raftd.common.errors import LoadError
 from raftd.lab.bench.loaders.raftd import RaftdConnection
 from raftd.testing.local_cluster import LocalCluster
 from tests.lab.bench.harness import receive_until

@@ -10,7 +10,7 @@ from rich.console import Console
 
 from raftd.lab.bench.fleet import events
 from raftd.lab.bench.servers.production import ProductionServer
-from raftd.server.client_limits import max_client_connections
+from raftd.server.listeners.client_limits import max_client_connections
 
 pytestmark = [pytest.mark.load, pytest.mark.timed, pytest.mark.measured]
 

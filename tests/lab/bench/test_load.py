@@ -17,12 +17,12 @@ import pytest
 from rich.console import Console
 
 from raftd.cli.testing.demo_runner import Demo
-from raftd.client.admin_connection import NoReply
-from raftd.errors import LoadError
+from raftd.common.errors import LoadError
 from raftd.lab.bench.loaders.generator import LoadResult, Spec, run
 from raftd.lab.bench.rounds import Round, ServerResults
 from raftd.lab.bench.servers.processes import cpu_time_s
 from raftd.lab.workload import Workload
+from raftd.protocol.connection.admin import NoReply
 from raftd.testing.node_stats import fetch_stats
 
 pytestmark = pytest.mark.slow

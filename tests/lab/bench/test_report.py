@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from raftd.errors import LocalError
+from raftd.common.errors import LocalError
 from raftd.lab.bench import evaluation, host, report
 from raftd.lab.bench.rounds import ProcessCounts, Round, Row, ServerResults
 from raftd.lab.bench.servers.raftd import RaftdServer

@@ -13,8 +13,8 @@ import pytest
 
 from raftd.cli.testing.bench import bench
 from raftd.client import Client, NotAuthorized
-from raftd.client.tls import TlsFiles, open_connection
-from raftd.errors import LoadError, LocalError
+from raftd.common.errors import LoadError, LocalError
+from raftd.common.limits import LIMITS
 from raftd.lab.bench import measurement
 from raftd.lab.bench.loaders import generator
 from raftd.lab.bench.loaders.amqp import AmqpConnection
@@ -23,7 +23,7 @@ from raftd.lab.bench.servers import COMPARISON_SERVERS, rabbitmq
 from raftd.lab.bench.servers.base import NotInstalled
 from raftd.lab.bench.servers.nats import NatsServer
 from raftd.lab.bench.servers.raftd import RaftdServer
-from raftd.limits import LIMITS
+from raftd.protocol.connection.tls import TlsFiles, open_connection
 from raftd.testing.local_cluster import free_ports, wait_for
 from tests.lab.bench.harness import receive_until
 

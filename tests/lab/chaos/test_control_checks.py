@@ -9,9 +9,9 @@ import pytest
 
 from raftd.client import JobResult
 from raftd.lab.chaos.control_checks import MAX_ATTEMPTS, ControlledJob, check
-from raftd.lab.sim.checks.history import RecordedCall
-from raftd.schema import operations
-from raftd.schema import replies as r
+from raftd.lab.sim.checks.recorded_calls import RecordedCall
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from twisted.internet.endpoints import TCP4ClientEndpoint, connectProtocol
 from twisted.internet.protocol import Factory, Protocol
 
 from raftd.lab.chaos.proxy import Proxy
-from raftd.wire.frames import FrameDecoder, frame
+from raftd.protocol.wire.frames import FrameDecoder, frame
 from tests.packages.cli.harness import processes_below, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.measured]

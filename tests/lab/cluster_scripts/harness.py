@@ -31,12 +31,12 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from raftd.jobs import queries
-from raftd.jobs.model.job import Job
 from raftd.lab.sim.cluster import SimCluster
-from raftd.schema import commands as c
-from raftd.schema import replies as r
-from raftd.wire.line import encode_reply
+from raftd.protocol.schema import commands as c
+from raftd.protocol.schema import replies as r
+from raftd.protocol.wire.line import encode_reply
+from raftd.server.jobs import queries
+from raftd.server.jobs.model.job import Job
 
 
 class Script:

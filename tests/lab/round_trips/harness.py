@@ -20,8 +20,8 @@ from raftd.client import AsyncClient, Client
 from raftd.client.drivers.mailbox import Mailbox
 from raftd.lab.sim.cluster import SimCluster
 from raftd.lab.sim.environment.scheduler import US
-from tests.packages.node.harness import follower
-from tests.packages.server.harness import Listeners
+from tests.packages.server.listeners.harness import Listeners
+from tests.packages.server.node.harness import follower
 from tests.support.paths import ROOT
 
 _PEER_US, _CLIENT_US, _FSYNC_US = 1_000, 1_016, 2_001

@@ -10,8 +10,8 @@ import pytest
 
 from raftd.lab.sim.environment.disk import DiskSpeed
 from raftd.lab.sim.environment.scheduler import US
-from raftd.schema import commands as c
-from tests.packages.node.harness import started
+from raftd.protocol.schema import commands as c
+from tests.packages.server.node.harness import started
 
 FSYNC_US = 10_000
 

@@ -7,9 +7,9 @@ import pytest
 from raftd.lab.sim import mutants
 from raftd.lab.sim.checks import Violation
 from raftd.lab.sim.checks.workers.checkpoints import CheckpointCheck
-from raftd.schema import commands as c
-from raftd.schema import operations as o
-from tests.packages.jobs.harness import Policies
+from raftd.protocol.schema import commands as c
+from raftd.protocol.schema import operations as o
+from tests.packages.server.jobs.harness import Policies
 
 
 class Checked(Policies):

@@ -17,9 +17,9 @@ from raftd.lab.sim.environment.network import NetworkConditions, SimNetwork
 from raftd.lab.sim.environment.scheduler import NodeClock, Scheduler
 from raftd.lab.sim.plan import draw
 from raftd.lab.sim.simulation import Simulation
-from raftd.node.wall_clock import BootClock
+from raftd.protocol.wire.peer import Forward
 from raftd.raft.messages import ReadIndex
-from raftd.wire.peer import Forward
+from raftd.server.node.wall_clock import BootClock
 
 pytestmark = pytest.mark.slow
 

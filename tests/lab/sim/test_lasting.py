@@ -49,12 +49,8 @@ def test_time_to_leave_slow_links_counts_from_the_first_large_job():
 @pytest.mark.extended
 def test_violation_in_the_last_phase_fails_the_seed():
     options = Focus({}, {"sessions": 0, "ends_with_lasting_fault": True}).create_plan(1).options
-    seed = next(
-        seed
-        for seed in range(200)
-        if create_plan(seed).options.lasting_fault
-        == LastingFault("all disks slow", False, 400, 50_000_000)
-    )
+    seed, fault = 16, LastingFault("all disks slow", False, 400, 50_000_000)
+    assert create_plan(seed).options.lasting_fault == fault
     with mutants.applied("leader steps down although all disks are slow"):
         assert SeedRun(replace(options, seed=seed), []).run().violation.startswith("I68")
 

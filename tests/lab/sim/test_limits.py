@@ -4,17 +4,19 @@ import pytest
 
 from raftd.lab.sim import mutants
 from raftd.lab.sim.checks.final.draining import check_drains
+from raftd.lab.sim.checks.final.keys import check_keys
 from raftd.lab.sim.checks.final.pipelines import check_pipelines
 from raftd.lab.sim.checks.final.turns import check_turns
 from raftd.lab.sim.checks.records import Violation
-from tests.packages.jobs.harness import Queue
+from raftd.protocol.schema.levels import FEATURE_LEVEL, MIN_LEVEL
+from tests.packages.server.jobs.harness import Queue
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("seed", range(6))
-@pytest.mark.parametrize("level", [9, 10])
+@pytest.mark.parametrize("level", [MIN_LEVEL, FEATURE_LEVEL])
 def test_a_full_queue_drains(level, seed):
     machine = Queue(level).machine
     before = machine.digest()
@@ -27,7 +29,7 @@ def test_a_full_queue_drains(level, seed):
     ("name", "invariant"),
     [
         ("started work has no limit", "I52"),
-        ("kept data is never evicted", "I52"),
+        ("kept data is never evicted", "I76"),
         ("headers cost nothing", "I52"),
         ("follow-up treated as a producer", "I53"),
         ("tasks overfill a tube without limit", "I28"),
@@ -60,6 +62,21 @@ def test_mutant_of_the_order_violates_its_invariant(name, invariant, seed):
     check_turns(Queue().machine, seed)
     with mutants.applied(name), pytest.raises(Violation, match=invariant):
         check_turns(Queue().machine, seed)
+
+
+@pytest.mark.parametrize(
+    ("name", "invariant"),
+    [
+        ("chosen keys are evicted at once", "I78"),
+        ("protected keys have no limit", "I78"),
+        ("successor shares a unique key with another job", "I82"),
+        ("successor loses the key of its job", "I82"),
+    ],
+)
+def test_mutant_of_keys_violates_its_invariant(name, invariant):
+    check_keys(Queue().machine)
+    with mutants.applied(name), pytest.raises(Violation, match=invariant):
+        check_keys(Queue().machine)
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raftd.errors import CommandRefused
+from raftd.common.errors import CommandRefused
 from raftd.lab.sim import mutants
 from raftd.lab.sim.seed import SeedRun
 from raftd.lab.sim_runner import load_plan

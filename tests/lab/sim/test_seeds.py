@@ -21,7 +21,7 @@ from click.testing import CliRunner
 from rich.console import Console
 
 from raftd.cli.main import main
-from raftd.errors import CorruptionError
+from raftd.common.errors import CorruptionError
 from raftd.lab import sim_runner
 from raftd.lab.sim import mutants
 from raftd.lab.sim.minimise import minimise
@@ -29,9 +29,9 @@ from raftd.lab.sim.mutants.focus import GENERAL, Focus
 from raftd.lab.sim.plan import draw, plan
 from raftd.lab.sim.seed import SeedRun
 from raftd.lab.sim_runner import find_detecting_seed, run_seed
-from raftd.schema import operations
-from raftd.schema.levels import FEATURE_LEVEL
-from tests.packages.storage.crashes import check_all, crash_points, snapshot_received
+from raftd.protocol.schema import operations
+from raftd.protocol.schema.levels import FEATURE_LEVEL
+from tests.packages.server.storage.crashes import check_all, crash_points, snapshot_received
 
 pytestmark = pytest.mark.slow
 
@@ -136,25 +136,25 @@ CAUGHT_BY = {
         crash_points(snapshot_received), Random(1)
     ),
     "job delivered to a detached session": find_test(
-        "tests/packages/jobs/policies/test_attempts.py",
+        "tests/packages/server/jobs/policies/test_attempts.py",
         "test_session_without_a_connection_receives_no_jobs",
     ),
     "occurrence put by each leader": find_test(
-        "tests/packages/jobs/test_schedules.py",
+        "tests/packages/server/jobs/test_schedules.py",
         "test_each_occurrence_is_put_once_despite_leader_changes",
     ),
     "idle periods include the restore": find_test(
-        "tests/packages/jobs/test_idle_periods.py",
+        "tests/packages/server/jobs/test_idle_periods.py",
         "test_idle_period_of_an_older_backup_begins_when_the_level_rises",
         "unused tube",
         9,
     ),
     "cycle of dead letter tubes accepted": find_test(
-        "tests/packages/jobs/policies/test_policies.py",
+        "tests/packages/server/jobs/policies/test_policies.py",
         "test_cycles_of_dead_letter_tubes_are_rejected",
     ),
     "size limit of dead letter tubes ignored": find_test(
-        "tests/packages/jobs/policies/test_policies.py",
+        "tests/packages/server/jobs/policies/test_policies.py",
         "test_a_dead_job_is_buried_if_the_dead_letter_tube_is_full",
     ),
     "snapshot removes a matching log tail": find_test(
@@ -181,71 +181,74 @@ CAUGHT_BY = {
         True,
     ),
     "wiped disk accepted": find_test(
-        "tests/packages/node/test_node.py",
+        "tests/packages/server/node/test_node.py",
         "test_r28_wiped_disk_is_refused_by_member_that_never_connected",
     ),
     "directory ids not replicated": find_test(
-        "tests/packages/node/test_node.py",
+        "tests/packages/server/node/test_node.py",
         "test_r28_wiped_disk_is_refused_by_member_that_never_connected",
     ),
     "unlimited loop iteration": find_test(
-        "tests/packages/node/test_node.py",
+        "tests/packages/server/node/test_node.py",
         "test_loop_iteration_ends_when_entry_budget_is_exhausted",
     ),
     "incarnation used before it is durable": find_test(
-        "tests/packages/node/test_node.py", "test_new_incarnation_is_not_used_before_it_is_durable"
+        "tests/packages/server/node/test_node.py",
+        "test_new_incarnation_is_not_used_before_it_is_durable",
     ),
     "clients not notified after a snapshot": find_test(
-        "tests/packages/node/test_node.py", "test_clients_of_node_that_installs_snapshot"
+        "tests/packages/server/node/test_node.py", "test_clients_of_node_that_installs_snapshot"
     ),
     "closed gateway accepts commands": find_test(
-        "tests/packages/node/test_node.py",
+        "tests/packages/server/node/test_node.py",
         "test_clients_of_closed_gateway_are_notified_over_several_iterations",
     ),
     "read one entry too early": find_test(
-        "tests/packages/node/test_node.py", "test_read_waits_until_read_index_is_applied"
+        "tests/packages/server/node/test_node.py", "test_read_waits_until_read_index_is_applied"
     ),
     "kick without a step limit": find_test(
-        "tests/packages/jobs/test_work_budget.py",
+        "tests/packages/server/jobs/test_work_budget.py",
         "test_kicks_of_an_entry_share_its_budget_and_each_kicks_a_job",
     ),
     "tubes to dispatch missing from the snapshot": find_test(
-        "tests/packages/jobs/test_work_budget.py",
+        "tests/packages/server/jobs/test_work_budget.py",
         "test_remaining_tubes_are_dispatched_in_order_after_a_restore",
     ),
     "remaining tubes dispatched in the wrong order": find_test(
-        "tests/packages/jobs/test_work_budget.py", "test_remaining_tubes_are_dispatched_in_order"
+        "tests/packages/server/jobs/test_work_budget.py",
+        "test_remaining_tubes_are_dispatched_in_order",
     ),
     "run of puts mixes the tubes of sessions": find_test(
-        "tests/packages/jobs/test_bulk_puts.py",
+        "tests/packages/server/jobs/test_bulk_puts.py",
         "test_puts_of_sessions_with_different_tubes_are_different_bulk_puts",
     ),
     "damaged job keeps the credit of its subscription": find_test(
-        "tests/packages/server/test_damaged_jobs.py", "test_subscription_keeps_its_credit"
+        "tests/packages/server/listeners/test_damaged_jobs.py", "test_subscription_keeps_its_credit"
     ),
     "refused worker keeps its job": find_test(
-        "tests/packages/jobs/auth/test_users.py",
+        "tests/packages/server/jobs/auth/test_users.py",
         "test_a_reservation_expires_when_its_worker_is_refused",
         operations.Delete,
         ["work"],
     ),
     "copied state never counts": find_test(
-        "tests/packages/node/peers/comparison/test_rebuild.py",
+        "tests/packages/server/node/peers/comparison/test_rebuild.py",
         "test_node_that_differs_from_its_copy_and_from_the_third_node_is_rebuilt",
     ),
     "copy confirmed only by a scrub": find_test(
-        "tests/packages/node/peers/comparison/test_rebuild.py",
+        "tests/packages/server/node/peers/comparison/test_rebuild.py",
         "test_copy_is_confirmed_when_the_third_node_returns",
     ),
     "vote overwritten by a record": find_test(
-        "tests/packages/storage/test_vote.py", "test_vote_is_not_overwritten_by_an_earlier_record"
+        "tests/packages/server/storage/test_vote.py",
+        "test_vote_is_not_overwritten_by_an_earlier_record",
     ),
     "dispute forgotten": find_test(
-        "tests/packages/node/peers/comparison/test_rebuild.py",
+        "tests/packages/server/node/peers/comparison/test_rebuild.py",
         "test_dispute_outlasts_the_digests_that_a_node_misses",
     ),
     "copied state outvotes a voter": find_test(
-        "tests/packages/node/peers/comparison/test_rebuild.py",
+        "tests/packages/server/node/peers/comparison/test_rebuild.py",
         "test_copy_of_a_wrong_leader_does_not_outvote_the_correct_node",
         "last_id",
     ),
@@ -253,7 +256,7 @@ CAUGHT_BY = {
         "tests/packages/client/core/test_core.py", "test_new_session_is_recognized_by_its_number"
     ),
     "job dispatched in the middle of a removal": find_test(
-        "tests/packages/jobs/test_properties.py",
+        "tests/packages/server/jobs/test_properties.py",
         "test_a_group_continues_in_the_model_after_several_jobs_are_removed",
     ),
 }

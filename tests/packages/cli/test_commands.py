@@ -25,7 +25,7 @@ def test_module_and_command_are_the_same_program():
         [sys.executable, "-m", "raftd", "--help"], capture_output=True, text=True, check=True
     )
     assert module.stdout == run("--help").stdout
-    assert run("--version").stdout == "raftd, version 0.8.0\n"
+    assert run("--version").stdout == "raftd, version 0.9.0\n"
 
 
 # -- demo --------------------------------------------------------------------------------------
@@ -257,10 +257,10 @@ def test_status_shows_leader_lag_and_jobs(tmp_path):
         addresses = [":".join(map(str, cluster.address(node, "client"))) for node in (1, 2)]
         one, two = json.loads(run("status", "--json", *addresses).stdout)
         assert [one["address"], two["address"]] == addresses
-        assert one["status"]["jobs"] == [1, 0, 0, 0]
+        assert list(one["status"]["job_counts"].values()) == [1, 0, 0, 0, 0]
         assert one["status"]["leader"] == two["status"]["leader"] == leader
         gateways = {
-            node: clients for node, _, is_open, clients in one["status"]["gateways"] if is_open
+            row["node"]: row["clients"] for row in one["status"]["gateway_list"] if row["is_open"]
         }
         assert gateways == {1: 1, 2: 0, 3: 0}
         (leader_status,) = json.loads(
@@ -269,6 +269,10 @@ def test_status_shows_leader_lag_and_jobs(tmp_path):
         assert leader_status["status"]["match"].keys() == {
             str(node) for node in (1, 2, 3) if node != leader
         }
+        alias = f"localhost:{cluster.address(leader, 'client')[1]}"
+        assert len(json.loads(run("status", "--json", "--url", alias).stdout)) == 3
+        cluster.kill(leader % 3 + 1)
+        assert (run("status", "--url", alias).returncode, run("status", alias).returncode) == (1, 0)
 
 
 def test_status_watch_repeats_until_it_is_interrupted(tmp_path):

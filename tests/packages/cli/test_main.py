@@ -6,14 +6,6 @@ import pytest
 from click.testing import CliRunner
 
 from raftd.cli.main import SECTIONS, main
-from raftd.cli.support import suggestions
-
-
-def reject(line):
-    """Return the error message for a command line that must not run."""
-    result = CliRunner().invoke(main, line.split(), prog_name="raftd")
-    assert result.exit_code == 2, result.output
-    return result.output
 
 
 def test_help_lists_each_command_once_in_its_section():
@@ -22,50 +14,11 @@ def test_help_lists_each_command_once_in_its_section():
     assert titles == ["Options", *SECTIONS]
     listed = re.findall(r"(?m)^  ([a-z-]+)  +[A-Z].*\.$", text.partition(titles[1])[2])
     assert listed[:3] == ["serve", "put", "work"]
-    assert sorted(listed) == sorted(name for name, item in main.commands.items() if not item.hidden)
+    assert sorted(listed) == sorted(main.commands)
 
 
-@pytest.mark.parametrize(
-    ("line", "commands"),
-    [
-        ("tube list", ["tubes"]),
-        ("tubes list", ["tubes"]),
-        ("queues", ["tubes"]),
-        ("get queues", ["tubes"]),
-        ("list_queues", ["tubes"]),
-        ("stream ls", ["tubes"]),
-        ("job list --tube mail", ["jobs"]),
-        ("job rm 7", ["delete"]),
-        ("user ls", ["user list"]),
-        ("add_user ada", ["user add"]),
-        ("queue purge mail", ["tube clear"]),
-        ("worker app:app", ["work"]),
-        ("start", ["serve"]),
-        ("enqueue mail hello", ["put"]),
-        ("retry 7", ["replay"]),
-        ("pause mail", ["tube pause", "schedule pause"]),
-        ("help", ["--help"]),
-        ("help put", ["put --help"]),
-        ("help tube set", ["tube set --help"]),
-        ("tube help", ["tube --help"]),
-        ("version", ["--version"]),
-        ("stauts", ["status", "stats"]),
-        ("tube pasue mail", ["tube pause"]),
-    ],
-)
-def test_a_guess_names_the_command_and_does_not_run_it(line, commands):
-    (suggestion,) = re.findall("Did you mean.*", reject(line))
-    assert re.findall("`raftd (.*?)`", suggestion) == commands
-
-
-@pytest.mark.parametrize(
-    "line",
-    ["xyzzy", "job", "job x", "tube set", "jobs list --xyzzy", "put jobs --xyzzy", "tubes --xyzzy"],
-)
-def test_other_errors_have_no_suggestion(line):
-    assert "Did you mean `raftd" not in reject(line)
-
-
-def test_each_phrase_leads_to_a_command():
-    for command in suggestions._PHRASES:
-        assert CliRunner().invoke(main, [*command.split(), "--help"]).exit_code == 0, command
+@pytest.mark.parametrize(("line", "command"), [("stauts", "status"), ("tube pasue mail", "pause")])
+def test_misspelled_command_is_suggested_and_not_run(line, command):
+    result = CliRunner().invoke(main, line.split())
+    assert result.exit_code == 2
+    assert f"'{command}'" in result.output.partition("Did you mean")[2]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftd.client import Client
 from raftd.client.core.core import Core
-from raftd.schema import operations
+from raftd.protocol.schema import operations
 from raftd.testing.local_cluster import LocalCluster, wait_for
 
 

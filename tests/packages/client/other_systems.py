@@ -21,7 +21,7 @@ from pathlib import Path
 import click
 from click.testing import CliRunner
 
-from tests.packages.system.macos.sitecustomize import ONLY_LINUX, imitate_macos, remove_names
+from tests.packages.common.system.macos.sitecustomize import ONLY_LINUX, imitate_macos, remove_names
 
 #: Libraries that choose their implementation on import. They keep the one for Linux.
 LIBRARIES = """asyncio click._termui_impl concurrent.futures.process getpass rich.console rich.live
@@ -41,7 +41,7 @@ ONLY_UNIX = {
 UNIX_MODULES = ("fcntl", "resource", "pwd", "grp", "termios", "readline", "syslog")
 
 #: Commands that fail with a message on both systems, and those that do so only on Windows.
-NEED_LINUX = """bench; bench entries; bench capacity; scale; bench evaluation; bench layers
+NEED_LINUX = """bench; bench entries; bench capacity; bench evaluation; bench layers
     bench failover; bench fleet; bench client; bench worker; bench workflows; bench connect
     chaos"""
 NEED_UNIX = """serve --check -c node-1.yaml; backup backups --keep 1; log list -d data
@@ -62,7 +62,7 @@ PORTABLE = """put t a b; reserve t; release 4 --token 4; reserve t; bury 4 --tok
     parent open t; parent results 8; parent close 8; tube groups t; scrub
     export t --out jobs.jsonl; import jobs.jsonl
     status; member list; member add 1 --host 127.0.0.1 --peer 1; member promote 9; member remove 9
-    leader transfer 9; transfer 9; tls init -c new/raftd.yaml; tls renew -c new/raftd.yaml
+    leader transfer 9; tls init -c new/raftd.yaml; tls renew -c new/raftd.yaml
     tls client u -c new/raftd.yaml; tls revoke new/tls/node-1.pem -c new/raftd.yaml
     tls renew -c new/raftd.yaml; tls check -c new/raftd.yaml; init tester --out token; user add u
     user list; user whoami; user passwd u --password-file token; user quota u --jobs 1
@@ -71,7 +71,7 @@ PORTABLE = """put t a b; reserve t; release 4 --token 4; reserve t; bury 4 --tok
 #: Commands that a cluster with one node rejects.
 REJECTED = (
     *("member add", "member promote", "member remove", "member replace", "member wait-safe"),
-    *("leader", "transfer"),
+    "leader",
 )
 
 

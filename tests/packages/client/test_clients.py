@@ -151,22 +151,6 @@ def test_size_limit_of_reserve_many(queue, tube):
     assert len(queue.reserve_many(tube, count=300, timeout=0)) == 200
 
 
-def test_former_parameter_name_job(queue, tube):
-    """Earlier versions called the parameter `job`."""
-    for name in ("id", "job"):
-        id = queue.put(tube, "a")
-        named = {name: id}
-        assert queue.peek(**named).id == id
-        token = queue.reserve(tube, timeout=5).token
-        queue.release(**named, token=token)
-        token = queue.reserve(tube, timeout=5).token
-        queue.bury(token=token, **named)
-        queue.kick_job(**named)
-        assert queue.result(**named) is None
-        queue.delete(**named)
-        assert queue.peek(id) is None
-
-
 def test_old_token_raises_lost_reservation(queue, tube):
     id = queue.put(tube, "a")
     job = queue.reserve(tube, timeout=5)
@@ -369,8 +353,8 @@ def test_replay_of_dead_jobs(queue, tube):
     assert count == 2
     queue.put(tube, "later")
     queue.reserve(tube, timeout=5).fail("Timeout: 90 s")
-    assert queue.count_dead(dead, error="Timeout", origin="other")[0] == 0  # the former name
-    assert queue.replay(which=selection) == (2, 0)  # the former name
+    assert queue.count_dead(dead, error="Timeout", source_tube="other")[0] == 0
+    assert queue.replay(selection) == (2, 0)
     assert (queue.stats(tube).ready, queue.stats(dead).ready) == (2, 2)
     assert queue.replay(queue.count_dead(dead)[1], "delete") == (2, 0)
     assert queue.count_dead(dead)[0] == 0
@@ -407,7 +391,9 @@ def test_schedule(queue, tube):
     assert [(job.text, job.priority) for job in seen] == [("tick", 5)] * 3
     known = queue.schedule(tube)
     assert (known.name, known.version, known.is_paused) == (tube, version, False)
-    assert known.schedule == ScheduleDocument(tube=tube, body="tick", every_s=0.2, priority=5)
+    assert known.schedule == ScheduleDocument(
+        tube=tube, body="tick", every_s=0.2, priority=5, catch_up="one"
+    )
     assert known.put >= 3
     assert known.next > known.last
     (listed,) = [schedule for schedule in queue.schedules() if schedule.name == tube]
@@ -749,7 +735,7 @@ def test_detach_releases_prefetched_jobs(make, cluster, queue, tube):
     other = make(url(cluster))
     jobs = iter(other.jobs(tube, prefetch=10))
     assert next(jobs).id == ids[0]
-    other.leave()
+    other.detach()
     wait_for(lambda: queue.stats(tube).ready == 9, 20, "the others are ready again")
     assert [queue.peek(id).attempts for id in ids] == [0] * 10
     assert queue.peek(ids[0]).state == "reserved"
@@ -820,7 +806,7 @@ def test_on_lost_after_the_reservation_has_expired(make, cluster, queue, tube):
     with closing(make(url(cluster))) as other:
         other.delete(job.id, job.token)
     wait_for(lambda: job.lost, 20, "it is lost")
-    getattr(job, "inner", job).when_lost(called.set)  # the former name
+    getattr(job, "inner", job).on_lost(called.set)
     assert called.wait(5)
     assert queue.put(tube, "b") > job.id
 

@@ -31,9 +31,9 @@ from raftd.client import (
 )
 from raftd.client.brokers.result_store import ResultStore
 from raftd.client.calls.tracing import ProcessSpan
-from raftd.limits import MAX_FOUND_JOBS, MAX_HEADERS, MAX_HEADERS_LENGTH, MAX_WAITS
+from raftd.common.limits import MAX_FOUND_JOBS, MAX_HEADERS, MAX_HEADERS_LENGTH, MAX_WAITS
 from raftd.testing.local_cluster import LocalCluster, wait_for
-from raftd.work import Bury, Dead, DeadLetter, Retry, Snooze
+from raftd.work import Bury, DeadLetter, Retry, Snooze
 from tests.packages.client.harness import url
 from tests.packages.client.variants import VARIANTS, process
 
@@ -268,7 +268,6 @@ def test_exceptions_of_workers_finish_a_job_in_a_with_block(queue, tube):
         found = queue.peek(id)
         assert (found.tube, found.state, found.delay, found.attempts, found.error) == expected
         assert ("raise error" in found.traceback) != isinstance(verdict, Snooze)
-    assert Dead is Bury
 
 
 def test_found_jobs_can_be_replayed(queue, tube):

@@ -7,7 +7,7 @@ import logging
 import pytest
 
 from raftd.client.brokers import death_log
-from raftd.wire.policy_document import PolicyDocument
+from raftd.protocol.wire.policy_document import PolicyDocument
 
 pytestmark = pytest.mark.slow
 
@@ -16,4 +16,4 @@ pytestmark = pytest.mark.slow
 def test_suggested_command_quotes_the_tube_for_the_shell(monkeypatch, caplog, tube, argument):
     monkeypatch.setattr(death_log, "request_policy", lambda _, tube, done: done(PolicyDocument()))
     death_log.DeathLog(None, logging.getLogger("worker")).add(death_log.Failure(1, tube, 3, "E"))
-    assert f"`raftd tube set {argument} --update max_attempts=5`" in caplog.text
+    assert f"`raftd tube set {argument} max_attempts=5`" in caplog.text

@@ -7,7 +7,8 @@ import pickle
 
 import pytest
 
-from raftd import client, errors, work
+from raftd import client, work
+from raftd.common import errors
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from math import inf
 import pytest
 
 from raftd.client import Client
-from raftd.client import url as address
+from raftd.protocol.connection import url as address
 from raftd.testing.local_cluster import LocalCluster
 from tests.packages.client.harness import url
 from tests.support.paths import ROOT
@@ -64,7 +64,14 @@ def test_client_imports_no_server_code_and_no_reactor(name, foreign):
     assert not {
         module
         for module in modules
-        if module.startswith(("raftd.server", "raftd.node", "raftd.storage", "raftd.config"))
+        if module.startswith(
+            (
+                "raftd.server.listeners",
+                "raftd.server.node",
+                "raftd.server.storage",
+                "raftd.server.config",
+            )
+        )
     }
     if name == "Client":
         assert "asyncio" not in modules
@@ -112,11 +119,11 @@ def test_import_installs_no_reactor():
 @pytest.mark.parametrize(
     "module",
     [
-        "client.url_parameters",
-        "client.credentials",
+        "protocol.connection.url_parameters",
+        "protocol.connection.credentials",
         "client.retry",
-        "client.tls",
-        "client.url",
+        "protocol.connection.tls",
+        "protocol.connection.url",
         "client.blocking",
         "client.asynchronous",
         "client.deferred",

@@ -8,7 +8,7 @@ from msgspec.structs import asdict, astuple
 
 from raftd.client import FailedAttempt, JobInfo
 from raftd.client.calls.jobs import peek
-from raftd.wire import client as w
+from raftd.protocol.wire import client as w
 
 
 def convert_numbered_job():

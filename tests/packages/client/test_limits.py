@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from uuid import uuid4
 
-import msgspec
 import pytest
 
-from raftd.client import Client, OverQuota, Successor, TubeFull
+from raftd.client import Client, OverQuota, ResultGone, Successor, TubeFull
 from raftd.client.calls import jobs as job_calls
 from raftd.client.calls.attempts import TaskAttempt
-from raftd.schema import replies as r
+from raftd.protocol.schema import replies as r
+from raftd.protocol.wire import client as w
 from raftd.testing.local_cluster import LocalCluster, wait_for
-from raftd.wire import client as w
 from tests.packages.client.harness import record_puts, reject_operations, url
 
 pytestmark = pytest.mark.slow
@@ -81,14 +80,15 @@ def test_wait_says_that_a_result_is_gone():
     call = job_calls.wait(7, None)
     result = call.parse(w.Waited("done", "mail", error="the result is gone"))
     assert (result.result_gone, result.error) == (True, "the result is gone")
-    with pytest.raises(msgspec.DecodeError, match="the result is gone"):
+    with pytest.raises(ResultGone, match="the result is gone"):
         _ = result.json
-    assert not call.parse(w.Waited("done", "mail")).result_gone
+    assert "upgrade all nodes" in call.parse(w.Waited("done", "mail")).error  # at level 12
+    assert not call.parse(w.Waited("done", "mail", result=b"")).result_gone
     assert not call.parse(w.Waited("dead", "mail", error="ValueError")).result_gone
 
 
 @pytest.mark.parametrize("is_retained", [True, False])
-def test_children_without_results_are_logged(queue, tube, caplog, is_retained):
+def test_child_that_returns_nothing_is_listed_only_with_retain_s(queue, tube, is_retained):
     if is_retained:
         queue.set_policy(tube, {"retain_s": 600})
     with queue.parent(f"{tube}.parent", "") as parent:
@@ -96,6 +96,4 @@ def test_children_without_results_are_logged(queue, tube, caplog, is_retained):
     for job in queue.reserve_many(tube, count=2, timeout=0):
         job.delete(job.body)
     results = queue.reserve(f"{tube}.parent", timeout=5).child_results()
-    assert len(results) == len(list(queue.child_results(parent.id))) == (2 if is_retained else 0)
-    warning = f"2 of the 2 done children of job {parent.id} have no result"
-    assert caplog.text.count(warning) == caplog.text.count("retain_s") == (0 if is_retained else 2)
+    assert len(results) == len(list(queue.child_results(parent.id))) == 1 + is_retained

@@ -11,12 +11,12 @@ from random import Random
 import pytest
 
 from raftd.client import Backoff, PolicyDocument, Refused, Retry, ScheduleDocument
-from raftd.client.admin_connection import AdminConnection
 from raftd.client.calls import schedules, tubes
 from raftd.client.core.connection import Link
-from raftd.client.credentials import CredentialFiles
-from raftd.errors import NodeUnreachable
-from raftd.wire.client import SessionHello
+from raftd.common.errors import NodeUnreachable
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.connection.credentials import CredentialFiles
+from raftd.protocol.wire.client import SessionHello
 
 pytestmark = pytest.mark.slow
 

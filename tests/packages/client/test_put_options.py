@@ -12,7 +12,7 @@ import pytest
 from raftd.client import AsyncClient, Client, Successor, TwistedClient
 from raftd.client.calls.put_options import AllOptions
 from raftd.client.calls.puts import to_put
-from raftd.schema.operations import LinkKeys
+from raftd.protocol.schema.operations import LinkKeys
 
 METHODS = ["put", "put_many", "put_unique"]
 #: A value other than the default for each option, unless 7 is one.
@@ -44,7 +44,7 @@ def test_signature_shows_the_defaults_that_apply(method):
 
 
 @pytest.mark.parametrize("method", METHODS)
-@pytest.mark.parametrize("name", ["dely", "is_pinned"])
+@pytest.mark.parametrize("name", ["dely", "is_retry"])
 @pytest.mark.parametrize("kind", [Client, AsyncClient, TwistedClient])
 def test_unknown_option_is_rejected_with_the_known_options(kind, name, method):
     run = asyncio.run if kind is AsyncClient else lambda result: result

@@ -7,15 +7,15 @@ from typing import Any
 import pytest
 
 from raftd.common.passwords import hash_token
-from raftd.schema import commands as c
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.schema import users as g
-from raftd.schema.users import ALL_TUBES, Grant, Login, Right
-from raftd.server.context import ServerContext
-from raftd.wire import client as w
-from tests.packages.server.harness import Listeners, decode_responses
-from tests.packages.web.calls import FakeCall, begin, router_of
+from raftd.protocol.schema import commands as c
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.schema import users as g
+from raftd.protocol.schema.users import ALL_TUBES, Grant, Login, Right
+from raftd.protocol.wire import client as w
+from raftd.server.listeners.context import ServerContext
+from tests.packages.server.listeners.harness import Listeners, decode_responses
+from tests.packages.server.web.calls import FakeCall, begin, router_of
 
 pytestmark = pytest.mark.slow
 

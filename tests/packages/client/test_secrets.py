@@ -6,10 +6,10 @@ import pytest
 from click.testing import CliRunner
 
 from raftd.cli.main import main
-from raftd.client.credentials import parse_credentials
-from raftd.client.tls import parse_tls_files
-from raftd.client.url import parse_addresses
 from raftd.common import exit_signals
+from raftd.protocol.connection.credentials import parse_credentials
+from raftd.protocol.connection.tls import parse_tls_files
+from raftd.protocol.connection.url import parse_addresses
 
 pytestmark = pytest.mark.slow
 

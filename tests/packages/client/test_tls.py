@@ -25,16 +25,16 @@ from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.testing import StringTransport
 
 from raftd.client import AsyncClient, Client
-from raftd.client.admin_connection import AdminConnection
 from raftd.client.drivers.twisted import build_tls_wrapper
-from raftd.client.tls import SecureSocket, TlsFiles, parse_tls_files, tunnel
-from raftd.client.url import parse_addresses
 from raftd.lab.secure_cluster import SecureCluster
-from raftd.pki.authority import new_authority, new_client, new_node, read_key, save
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.connection.tls import SecureSocket, TlsFiles, parse_tls_files, tunnel
+from raftd.protocol.connection.url import parse_addresses
+from raftd.protocol.wire.client import Members, MembersRequest
+from raftd.server.pki.authority import new_authority, new_client, new_node, read_key, save
 from raftd.testing.local_cluster import wait_for
-from raftd.wire.client import Members, MembersRequest
 from tests.packages.client.variants import VARIANTS
-from tests.packages.pki.harness import append, new_hierarchy
+from tests.packages.server.pki.harness import append, new_hierarchy
 
 pytestmark = pytest.mark.slow
 

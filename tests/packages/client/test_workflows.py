@@ -16,6 +16,7 @@ from raftd.client import (
     LostReservation,
     NotFound,
     Refused,
+    ResultGone,
     Successor,
     TooLarge,
     TubeFull,
@@ -115,7 +116,10 @@ def test_parent_runs_after_its_block_and_its_children(queue, tube, small_batches
         job.delete(job.body)
     job = queue.reserve(tube, timeout=30)
     assert (job.id, job.children.total, job.children.pending) == (parent.id, 10, 0)
-    for results in job.child_results(), queue.child_results(job.id):
+    for read in job.child_results, lambda: list(queue.child_results(job.id)):
+        with pytest.raises(ResultGone, match="has ended as removed"):
+            read()
+    for results in job.child_results(partial=True), queue.child_results(job.id, partial=True):
         assert [result.json for result in results if result.body] == list(range(9))
     with pytest.raises(NotFound, match=f"job {job.id} is not a parent that still waits"):
         parent.put(work, "late")

@@ -21,13 +21,12 @@ from raftd.client import (
     AsyncJob,
     AsyncJobs,
     Client,
-    Finished,
     Job,
     JobInfo,
+    JobResult,
     Jobs,
     LostReservation,
     NotFound,
-    OnlyOne,
     Retry,
     ScheduleInfo,
     Selection,
@@ -36,15 +35,16 @@ from raftd.client import (
     TwistedClient,
     TwistedJob,
     TwistedJobs,
+    UniquePutResult,
 )
-from raftd.work import Dead, Snooze
+from raftd.work import Bury, Snooze
 
 
 def use_threads() -> None:
     with Client("raftd://127.0.0.1", retry=Retry(jitter=0), timeout=5) as queue:
         assert_type(queue.put("mail", "hello", key="order-17"), int)
         assert_type(queue.put_many("mail", ["a", b"b"]), list[int])
-        assert_type(queue.put_unique("mail", "a", "report", until="reserved"), OnlyOne)
+        assert_type(queue.put_unique("mail", "a", "report", until="reserved"), UniquePutResult)
         assert_type(queue.reserve("mail", timeout=10), Job | None)
         assert_type(queue.reserve_many("mail", count=5), list[Job])
         assert_type(queue.jobs("mail", prefetch=5), Jobs)
@@ -58,7 +58,7 @@ def use_threads() -> None:
         except (LostReservation, NotFound) as error:
             assert_type(str(error), str)
         assert_type(queue.peek(5), JobInfo | None)
-        assert_type(queue.result(5), Finished | None)
+        assert_type(queue.result(5), JobResult | None)
         assert_type(queue.stats("mail"), Stats | None)
         assert_type(queue.tubes(), Iterator[Stats])
         assert_type(queue.set_policy("mail", {"max_attempts": 3}), int)
@@ -66,7 +66,7 @@ def use_threads() -> None:
         assert_type(queue.count_dead("mail"), tuple[int, Selection])
         for schedule in queue.schedules():
             assert_type((schedule.next, schedule.put), tuple[datetime | None, int])
-        assert_type(queue.trouble, str)
+        assert_type(queue.last_error, str)
 
 
 async def use_asyncio() -> None:
@@ -99,5 +99,5 @@ def use_twisted() -> None:
 def work(job: Job) -> None:
     """A function for `raftd work`."""
     if job.attempts > 5:
-        raise Dead("no such address")
+        raise Bury("no such address")
     raise Snooze(60)

@@ -84,10 +84,10 @@ class _Synchronous:
 
         return self._wait(collect if isinstance(self.inner, AsyncClient) else read)
 
-    def child_results(self, *arguments: Any) -> list[Any]:
+    def child_results(self, *arguments: Any, **options: Any) -> list[Any]:
         if arguments:
-            return self._collect("child_results", *arguments)
-        return self._wait(self.inner.child_results)  # the method of a job returns a list
+            return self._collect("child_results", *arguments, **options)
+        return self._wait(partial(self.inner.child_results, **options))  # a job returns a list
 
     find = partialmethod(_collect, "find")
     policies = partialmethod(_collect, "policies")

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from raftd.cli.support.argument_types import parse_endpoint
-from raftd.client.url import parse_addresses
 from raftd.common.addresses import format_address, parse_address
-from raftd.config import check
-from raftd.web.dashboard.static import find_dashboard_origins
+from raftd.protocol.connection.url import parse_addresses
+from raftd.server.config import check
+from raftd.server.web.dashboard.static import find_dashboard_origins
 
 pytestmark = pytest.mark.slow
 

@@ -7,14 +7,14 @@ from io import BytesIO
 
 import pytest
 
-from raftd.backups.encryption import encrypt
 from raftd.cli.backups.passphrase import read_passphrase
 from raftd.cli.support.argument_types import read_secret
-from raftd.client.credentials import CredentialFiles, parse_credentials
+from raftd.common.errors import ConfigError
+from raftd.common.limits import MAX_JOB_BYTES_CEILING
 from raftd.common.textfile import TextFileError, read_lines, read_text
-from raftd.config import load
-from raftd.errors import ConfigError
-from raftd.limits import MAX_JOB_BYTES_CEILING
+from raftd.protocol.connection.credentials import CredentialFiles, parse_credentials
+from raftd.server.backups.encryption import encrypt
+from raftd.server.config import load
 
 TEXT = "first ü\n\nthird 漢字\n"
 SAVED = {
@@ -49,18 +49,19 @@ def test_error_names_the_file_the_line_and_the_cause(saved):
         list(read_lines(BytesIO(data), "name"))
 
 
-def test_long_utf_16_line_is_rejected_after_few_reads():
-    class File(BytesIO):
-        reads = 0
-
-        def read(self, size):
-            self.reads += 1
-            return super().read(size)
-
-    file = File("a\n".encode("utf-16") + bytes(4 * MAX_JOB_BYTES_CEILING))
+def test_long_utf_16_line_is_rejected_before_its_end():
+    file = BytesIO("a\n".encode("utf-16") + bytes(4 * MAX_JOB_BYTES_CEILING))
     with pytest.raises(TextFileError, match="line 2 is too long"):
         list(read_lines(file, "f"))
-    assert file.reads < 20
+    assert file.tell() < 3 * MAX_JOB_BYTES_CEILING
+
+
+@pytest.mark.parametrize("saved", SAVED)
+def test_file_can_be_read_again(saved):
+    file = BytesIO(SAVED[saved])
+    first = next(read_lines(file, "f"))
+    file.seek(0)
+    assert next(read_lines(file, "f")) == first
 
 
 def test_long_lines_and_carriage_returns_in_a_line_are_preserved():
@@ -126,7 +127,7 @@ def test_token_stays_valid_while_its_file_is_rewritten(tmp_path):
 @pytest.mark.parametrize("line", [b"\xef\xbb\xbfsecret", b"\xff\xfes\0e\0", b"\x80\x81"])
 def test_passphrase_of_an_earlier_backup_remains_valid(line, tmp_path, monkeypatch):
     """Earlier versions used all bytes of the first line."""
-    monkeypatch.setattr("raftd.backups.encryption._SCRYPT_N", 2)
+    monkeypatch.setattr("raftd.server.backups.encryption._SCRYPT_N", 2)
     (tmp_path / "passphrase").write_bytes(line + b"\n")
     (tmp_path / "earlier").write_bytes(b"".join(encrypt([b"x"], line)))
     passphrase, backup = str(tmp_path / "passphrase"), str(tmp_path / "earlier")

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import yaml
 
+from raftd.common.errors import ConfigError
 from raftd.common.yamlfile import UnquotedScalar, convert_scalars, parse_yaml, resolve, to_yaml
-from raftd.config import Dashboard, check, check_exposure, load
-from raftd.errors import ConfigError
-from raftd.wire.policy_document import PolicyDocument, parse_document
+from raftd.protocol.wire.policy_document import PolicyDocument, parse_document
+from raftd.server.config import Dashboard, check, check_exposure, load
 
 CONFIG = """
 cluster: {cluster}

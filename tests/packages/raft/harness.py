@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from raftd.limits import LIMITS, Limits
+from raftd.common.limits import LIMITS, Limits
 from raftd.raft.admin_results import AdminOutcome, AdminRefused
 from raftd.raft.core import Raft
 from raftd.raft.log import Log

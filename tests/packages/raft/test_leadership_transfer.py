@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.errors import NotLeader, Overloaded
+from raftd.common.errors import NotLeader, Overloaded
 from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.messages import EntryKind, RequestVote, TimeoutNow
 from raftd.raft.ready import Role

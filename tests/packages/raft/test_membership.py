@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from raftd.errors import NotLeader
-from raftd.jobs.machine import StateMachine
-from raftd.node.peers.admission import Admission
+from raftd.common.errors import NotLeader
+from raftd.protocol.schema.levels import FEATURE_LEVEL
+from raftd.protocol.wire.peer import Hello, RefusalCode
 from raftd.raft import membership
 from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.election import Tally
@@ -28,8 +28,9 @@ from raftd.raft.messages import (
 )
 from raftd.raft.quorum import has_majority, majority_value
 from raftd.raft.ready import HardState, Role
-from raftd.storage.vote import Identity
-from raftd.wire.peer import Hello, RefusalCode
+from raftd.server.jobs.machine import StateMachine
+from raftd.server.node.peers.admission import Admission
+from raftd.server.storage.vote import Identity
 from tests.packages.raft.harness import (
     Cluster,
     Disk,
@@ -451,9 +452,9 @@ def test_r27_removed_node_can_connect_until_its_removal_is_committed():
     log = [config_entry(1, 1, joint), config_entry(2, 1, leave_joint(joint))]
     peer = create_peer(node=3, log=log, term=1)
     identity = Identity(3, "c", (1, 2, 3, 4), cluster_id=b"id", peers={1: b"disk"})
-    config = SimpleNamespace(node=3, cluster="c", voters=(1, 2, 3, 4), level=1)
+    config = SimpleNamespace(node=3, cluster="c", voters=(1, 2, 3, 4))
     admission = Admission(config, peer.raft, SimpleNamespace(identity=identity))
-    hello = Hello("c", (1, 2, 3, 4), b"id", 1, 1, b"disk", 1)
+    hello = Hello("c", (1, 2, 3, 4), b"id", 1, 1, b"disk", FEATURE_LEVEL)
     assert admission.check(hello, StateMachine()) is None
     wiped = msgspec.structs.replace(hello, cluster_id=b"", directory_id=b"another")
     assert admission.check(wiped, StateMachine()).code is RefusalCode.OTHER_DIRECTORY

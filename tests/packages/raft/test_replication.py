@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.errors import NotLeader, Overloaded
-from raftd.limits import LIMITS, Limits
+from raftd.common.errors import NotLeader, Overloaded
+from raftd.common.limits import LIMITS, Limits
 from raftd.raft.log import Log
 from raftd.raft.membership import decode, encode
 from raftd.raft.messages import (

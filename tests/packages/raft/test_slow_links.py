@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.limits import SNAPSHOT_CHUNKS_IN_FLIGHT
+from raftd.common.limits import SNAPSHOT_CHUNKS_IN_FLIGHT
 from raftd.raft.messages import AppendEntries, Snapshot
 from raftd.raft.progress import SnapshotTransfer
 from tests.packages.raft.harness import HEARTBEAT, T, cluster_with_leader, sent

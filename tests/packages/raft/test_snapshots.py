@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.limits import LIMITS, SNAPSHOT_CHUNKS_IN_FLIGHT, Limits
+from raftd.common.limits import LIMITS, SNAPSHOT_CHUNKS_IN_FLIGHT, Limits
 from raftd.raft.log import Log
 from raftd.raft.membership import encode
 from raftd.raft.messages import (

@@ -1,1 +1,1 @@
-"""Tests of the listeners, mostly over transports in memory."""
+"""Tests of `raftd.server`."""

@@ -1,23 +1,22 @@
 """Strategies for annotations, and for the values that each annotation admits.
 
 A type is generated as a `Shape`, and its values as `Sample`s. Independently of raftd, a sample
-records the value that must arrive, and whether a rejection or a warning is expected.
+records the value that must arrive, or that the sender must get an error.
 """
-
-from __future__ import annotations
 
 import dataclasses
 import math
 from collections import OrderedDict, deque
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Mapping, Sequence
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, IntEnum, StrEnum
 from fractions import Fraction
+from functools import partial
 from ipaddress import IPv4Address, IPv6Network
 from pathlib import Path
 from types import MappingProxyType
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypeVar
+from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, Self, TypeVar
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -32,8 +31,7 @@ T = TypeVar("T")
 class Sample(NamedTuple):
     sent: Any
     expected: Any
-    #: The marks of all parts of the value, such as "rejected" and "warned".
-    marks: Set[str] = frozenset()
+    is_rejected: bool = False
 
 
 @dataclasses.dataclass
@@ -136,7 +134,41 @@ class Price(BaseModel):
 
 @dataclasses.dataclass
 class Tree:
-    children: list[Tree]
+    children: list["Tree"]
+
+
+class Imported(BaseModel):
+    user_id: int | None = Field(None, validation_alias="userId")
+    city: str = Field("", validation_alias=pydantic.AliasPath("address", "city"))
+
+
+class Patch(BaseModel):
+    name: str | None = None
+    email: str | None = None
+
+
+class UrgentPatch(Patch):
+    pass
+
+
+@dataclasses.dataclass
+class Paid:
+    cents: int
+
+
+@dataclasses.dataclass
+class Refund(Paid):
+    reason: str = ""
+
+
+@dataclasses.dataclass
+class Declined:
+    code: UUID
+
+
+@dataclasses.dataclass
+class Chain:
+    parent: Self | None
 
 
 @dataclasses.dataclass
@@ -153,9 +185,12 @@ def intact(kind, values, *disguises):
     return Shape(kind, st.builds(lambda value, wrap: Sample(wrap(value), value), values, disguise))
 
 
-def marked(kind, mark, *values):
-    samples = [Sample(value, None if mark == "warned" else value, {mark}) for value in values]
-    return Shape(kind, st.sampled_from(samples))
+def rejected(kind, *values):
+    return Shape(kind, st.sampled_from([Sample(value, value, True) for value in values]))
+
+
+def one_of(kind, *values):
+    return intact(kind, st.sampled_from(values))
 
 
 def converted(kind, sent, expected):
@@ -179,6 +214,7 @@ KEYS = [
     intact(int, INTEGERS),
     intact(UUID, st.uuids()),
     intact(date, st.dates()),
+    intact(datetime, st.sampled_from([REPEATED_HOUR[1], datetime(2030, 1, 2, tzinfo=BERLIN)])),
     intact(Size, st.sampled_from(Size)),
     intact(Path, st.sampled_from(["a.txt", "/srv/é"]).map(Path)),
     intact(IPv4Address, st.ip_addresses(v=4)),
@@ -194,7 +230,6 @@ SCALARS = [
     intact(time, st.times()),
     intact(timedelta, st.timedeltas(timedelta(days=-9999), timedelta(days=9999))),
     intact(Decimal, st.decimals(allow_nan=False, allow_infinity=False, places=2)),
-    intact(Fraction, st.fractions()),
     intact(IPv6Network, st.just(IPv6Network("2001:db8::/32"))),
     intact(Color, st.sampled_from(Color)),
     intact(Level, st.sampled_from(Level)),
@@ -203,27 +238,38 @@ SCALARS = [
     intact(int | str | None, INTEGERS | TEXTS | st.none()),
     intact(Any, INTEGERS, Int64),
     intact(Any, TEXTS, SafeString, LazyString),
-    intact(Tree, st.just(Tree([Tree([])]))),
     converted(str, Size.SMALL, "small"),
     converted(str, UUID(int=7), str(UUID(int=7))),
-    marked(float | None, "warned", math.nan, -math.inf, Float64("nan")),
-    marked(Any, "warned", math.inf),
+    converted(str, Path("a.png"), "a.png"),
+    converted(list[int], (1, 2), [1, 2]),
+    converted(Any, {"a": (1, None)}, {"a": [1, None]}),
+    one_of(Paid | Declined | None, Paid(1), Declined(UUID(int=7)), None),
+    rejected(float | None, math.nan, -math.inf, Float64("nan")),
+    rejected(Any, math.inf, Decimal(1), UUID(int=7), b"a", {7: "a"}, {1}, Paid(1), Color.RED),
+    rejected(dict[str, Any], *({"a": value} for value in (*REPEATED_HOUR, Path("a"), date.min))),
+    rejected(str, b"text", Decimal(1), date.min),
+    rejected(Paid, Refund(1)),
 ]
+if not pydantic.VERSION.startswith("2.0."):  # which rejects these annotations
+    SCALARS += [
+        intact(Fraction, st.fractions()),
+        one_of(Tree, Tree([Tree([])])),
+        one_of(Chain, Chain(Chain(None))),
+        rejected(BaseModel, Card(lastDigits="")),
+    ]
 MODELS = [
-    marked(Card, "read by alias", Card(lastDigits="4242"), Card(lastDigits="", note="a")),
-    marked(Customer, "read by name", Customer(user_id=7)),
-    intact(
-        Order, st.sampled_from([Order(size="small"), Order(size="large", coupon="SALE", items=[1])])
-    ),
-    intact(Draft, st.just(Draft())),
-    intact(HttpUrl, st.just(HttpUrl("https://example.com/"))),
-    converted(Any, Price(cents=1), {"cents": 100}),
-    marked(Login, "rejected", Login(password="secret")),
-    marked(Draft, "rejected", DRAFTS[0], DRAFTS[3]),
-    Shape(Draft, st.sampled_from([Sample(draft, Draft(), {"warned"}) for draft in DRAFTS[1:3]])),
-    marked(Price, "rejected", Price(cents=1)),
-    marked(Any, "rejected", Login(password="secret"), SecretStr("secret")),
-    Shape(Any, st.sampled_from([Sample(draft, {}, {"warned"}) for draft in DRAFTS])),
+    one_of(Card, Card(lastDigits="4242"), Card(lastDigits="", note="a")),
+    one_of(Customer, Customer(user_id=7)),
+    one_of(Imported, Imported(userId=7), Imported(address={"city": "Rome"})),
+    one_of(Order, Order(size="small"), Order(size="large", coupon="SALE", items=[1])),
+    one_of(Patch, Patch(), Patch(name="Ada"), Patch(name="Ada", email=None)),
+    one_of(Draft, Draft()),
+    one_of(HttpUrl, HttpUrl("https://example.com/")),
+    rejected(Login, Login(password="secret")),
+    rejected(Draft, *DRAFTS),
+    rejected(Price, Price(cents=1)),
+    rejected(Patch, UrgentPatch()),
+    rejected(Any, Patch(), Login(password="secret"), SecretStr("secret")),
 ]
 
 # -- containers -------------------------------------------------------------------------------
@@ -233,7 +279,7 @@ def combine(samples, build, build_expected=None):
     return Sample(
         build([sample.sent for sample in samples]),
         (build_expected or build)([sample.expected for sample in samples]),
-        frozenset().union(*(sample.marks for sample in samples)),
+        any(sample.is_rejected for sample in samples),
     )
 
 
@@ -332,15 +378,19 @@ def cases(draw):
     return shape.kind, draw(shape.samples)
 
 
-def describe(value):
-    """Return a value in a form whose equality also compares types, and times as instants."""
+def describe(value, has_traits=True):
+    """Return a value in a form whose equality also compares types, set fields and time zones."""
+    inner = partial(describe, has_traits=has_traits)
     if isinstance(value, BaseModel) or dataclasses.is_dataclass(value):
         fields = {name: part for name, part in vars(value).items() if name != "__orig_class__"}
-        return type(value).__name__, describe(fields)
+        given = has_traits and getattr(value, "model_fields_set", None)
+        return type(value).__name__, inner(fields), given
     if isinstance(value, Mapping):
-        return type(value), {describe(key): describe(part) for key, part in value.items()}
+        return type(value), {inner(key): inner(part) for key, part in value.items()}
     if isinstance(value, list | tuple | deque):
-        return type(value), [describe(part) for part in value]
+        return type(value), [inner(part) for part in value]
+    if isinstance(value, frozenset):
+        return frozenset, frozenset(map(inner, value))
     if isinstance(value, datetime):
-        return datetime, value.isoformat()
+        return datetime, value.isoformat(), has_traits and getattr(value.tzinfo, "key", None)
     return type(value), value

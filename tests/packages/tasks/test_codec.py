@@ -6,13 +6,15 @@ import asyncio
 import inspect
 import subprocess
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
+from functools import partial
 from textwrap import dedent
 from types import ModuleType
-from typing import Annotated, Any, Generic, Literal, TypeVar
+from typing import Annotated, Generic, Literal, TypeVar
 from uuid import UUID
 
 import pytest
@@ -39,20 +41,12 @@ class Customer(BaseModel):
     user_id: int = Field(0, serialization_alias="userId")
 
 
-class Imported(BaseModel):
-    user_id: int | None = Field(None, validation_alias="userId")
-
-
 class Price(BaseModel):
     cents: Annotated[int, BeforeValidator(lambda amount: amount * 100)]
 
 
 class Login(BaseModel):
     password: SecretStr
-
-
-class Event(BaseModel):
-    details: dict[str, Any]
 
 
 class Subscribe(BaseModel):
@@ -80,6 +74,10 @@ class Row(BaseModel):
     def __init__(self, **fields):
         super().__init__()
         vars(self).update(fields, _sa_instance_state=object())
+
+
+class Connection:
+    pass
 
 
 class Color(Enum):
@@ -150,23 +148,23 @@ def test_invalid_argument_is_rejected_before_the_put(kind, value):
 @pytest.mark.parametrize(
     ("kind", "value", "path"),
     [
-        (Imported, Imported(userId=7), "value.user_id"),
-        (list[Price], [Price(cents=5)], "value.0.cents"),
+        (list[Price], [Price(cents=5)], r"value\[0\].cents"),
         (Login, Login(password="secret"), "value.password"),
         (SecretStr, SecretStr("secret"), "value"),
     ],
 )
 def test_model_that_would_arrive_with_other_values_is_rejected(kind, value, path):
-    with pytest.raises(ValueError, match=f": {path} changes in JSON"):
+    with pytest.raises(ValueError, match=f": {path} (is a secret|would arrive with other content)"):
         declare(kind).encode(value)
 
 
 @pytest.mark.parametrize(
     ("kind", "value", "error"),
     [
-        (Subscribe | Unsubscribe, Unsubscribe(user=1), "Unsubscribe would arrive as Subscribe"),
-        (tuple[Subscribe | Unsubscribe], (Unsubscribe(user=1),), "value.0 changes"),
-        (Row, Row(key=UUID(int=7)), "value.key changes in JSON: UUID would arrive as str"),
+        (Subscribe | Unsubscribe, Unsubscribe(user=1), "as Subscribe instead of Unsubscribe"),
+        (tuple[Subscribe | Unsubscribe], (Unsubscribe(user=1),), r"value\[0\] would"),
+        (Row, Row(key=UUID(int=7)), "value.key would arrive as str instead of UUID"),
+        (Subscribe, Renew(user=1, months=2), r"annotate it as Subscribe \| Renew"),
     ],
 )
 def test_value_that_would_arrive_as_another_class_is_rejected(kind, value, error):
@@ -180,15 +178,34 @@ def test_row_that_a_commit_has_unloaded_is_rejected():
         declare(Row).encode(row)
 
 
-def test_model_can_arrive_as_its_declared_base_class():
-    assert declare(Subscribe).encode(Renew(user=1, months=2)) == b'{"value":{"user":1}}'
+def test_generic_model_needs_no_type_argument():
     assert declare(Page[int]).encode(Page(items=[1])) == b'{"value":{"items":[1]}}'
 
 
-def test_plain_values_can_be_converted():
-    event = Event(details={"day": date(2030, 1, 2)})
-    assert declare(Event).encode(event) == b'{"value":{"details":{"day":"2030-01-02"}}}'
-    assert declare(Annotated[str, BeforeValidator(str.lower)]).encode("A") == b'{"value":"A"}'
+class Mailer:
+    def __call__(self, card: Card, connection: Connection = None) -> Color:
+        return Color.RED
+
+
+def send_mail(connection: Connection, card: Card, *, log: Unknown = None) -> Color:  # noqa: F821
+    return Color.RED
+
+
+@pytest.mark.parametrize("function", [Mailer(), partial(send_mail, object(), log=object())])
+def test_callable_object_or_partial_is_a_task(function):
+    task = App("shop").task(name="mail")(function)
+    assert task.create_handler()(make_job(task.encode(CARD))) == b'"red"'
+    with pytest.raises(TypeError, match=r"has no name; use app\.task\(name="):
+        App("shop").task(function)
+
+
+@pytest.mark.parametrize("kind", [Connection, list[Connection], Callable[[], int]])
+def test_annotation_without_a_json_form_is_never_retried(kind):
+    error = r"task shop\.echo has an unsupported annotation: \w+ has no JSON form"
+    with pytest.raises(TypeError, match=error):
+        declare(kind).encode([1])
+    with pytest.raises(DeadLetter, match=error):
+        declare(kind).create_handler()(make_job('{"value": [1]}'))
 
 
 @pytest.mark.parametrize(
@@ -217,7 +234,7 @@ def test_task_that_is_a_generator_is_not_retried():
 @pytest.mark.parametrize("kind", [Decimal, None])
 def test_result_that_does_not_match_its_annotation_is_not_stored(kind):
     task = declare(kind, result=int)
-    with pytest.raises(DeadLetter, match="its result is invalid: Expected `int`"):
+    with pytest.raises(DeadLetter, match=r"its result is invalid: .*Expected `int`"):
         task.create_handler()(make_job(task.encode(kind and kind(1))))
 
 
@@ -227,7 +244,7 @@ def test_result_that_does_not_match_its_annotation_is_not_stored(kind):
         (int, b'"1"', ValueError, "Expected `int`, got `str`"),
         (str, b"sent", ValueError, "JSON is malformed"),
         (Card, b"{}", ValueError, "lastDigits"),
-        (int, b"", ResultGone, "the worker returned none"),
+        (int, b"", ResultGone, "has sent no result"),
     ],
 )
 def test_result_of_another_version_or_language_is_explained(kind, body, error, cause):
@@ -255,9 +272,10 @@ def test_mistake_in_a_declaration_is_raised_at_import(options, function, error):
     assert list(app.list_handlers()) == ["shop.taken"]
 
 
-def test_unsupported_annotation_is_raised_before_the_first_job():
+@pytest.mark.parametrize("kind", ["Unknown", tuple[Card, Connection]])
+def test_unsupported_annotation_is_raised_before_the_first_job(kind):
     with pytest.raises(TypeError, match=r"task shop\.echo has an unsupported annotation"):
-        declare("Unknown").app.list_handlers()
+        declare(kind).app.list_handlers()
 
 
 LAZY_ANNOTATIONS = ["from __future__ import annotations"] + [""] * (sys.version_info >= (3, 14))
@@ -340,3 +358,27 @@ def test_application_needs_neither_pydantic_nor_a_thread():
         assert not {"pydantic", "twisted", "click"} & sys.modules.keys()
         assert threading.active_count() == 1"""
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+@dataclass
+class Order:
+    card: Card
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "problem"),
+    [
+        (Card, {"password": "hunter2"}, "lastDigits: Field required"),
+        (Order, {"card": {"password": "hunter2"}}, "lastDigits: Field required"),
+        (list[Literal["card"]], ["hunter2"], r"Invalid enum value - at `\$\[0\]`"),
+    ],
+)
+def test_error_for_an_invalid_argument_does_not_quote_it(kind, value, problem):
+    def pay(payment): ...
+
+    pay.__annotations__["payment"] = kind
+    handler = App("shop").task(pay).create_handler()
+    with pytest.raises(ValueError, match=problem) as caught:
+        handler(make_job(json={"payment": value}))
+    assert "hunter2" not in str(caught.value)
+    assert caught.value.__context__ is None

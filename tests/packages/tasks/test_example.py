@@ -20,7 +20,7 @@ from raftd.client import Client
 from raftd.lab.bench.loaders.postgresql import USER
 from raftd.lab.bench.servers.base import NotInstalled
 from raftd.lab.bench.servers.postgresql import PostgresqlServer
-from raftd.pki.authority import write
+from raftd.server.pki.authority import write
 from raftd.testing.local_cluster import free_ports, wait_for
 from tests.clusters.frameworks.harness import kill
 from tests.clusters.secure import SecureCluster

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import copy_context
 from unittest.mock import patch
 
 import pytest
 
 from raftd.client import AsyncClient, Client, RaftdError, TubeFull
-from raftd.tasks import App
+from raftd.tasks import App, step_sync
+from raftd.tasks.attempt import RunningTask
 from raftd.testing import run_tasks
 from raftd.testing.local_cluster import LocalCluster
 from tests.packages.client.harness import url
@@ -95,25 +96,36 @@ def test_rejected_put_does_not_stop_the_others_of_a_batch(app, queue, index, in_
     assert list_ids(queue, other) == [1]
 
 
-def test_jobs_of_an_inner_block_wait_for_the_running_task(app, queue):
-    index, attempts = App(app.name, url=app.url).task(name="index")(lambda id: None), []
-
-    @app.task
-    def edit() -> None:
+def test_jobs_of_an_inner_batch_wait_for_the_outer_batch(app, queue, index, in_batch):
+    def handle_request():
         with app.batch():
             index.put_on_success(1)
-            index.using(unique="doc").put_on_success(2)
         with suppress(KeyError), app.batch():
-            index.put_on_success(3)
+            index.put_on_success(2)
             raise KeyError
-        attempts.append(list_ids(queue, index))
-        assert len(attempts) == 2
+        assert not list_ids(queue, index)
 
-    edit.put_sync()
-    for _ in range(2):
+    in_batch(handle_request)
+    assert list_ids(queue, index) == [1]
+
+
+def test_batch_does_not_wait_for_the_running_task(app, queue, in_batch):
+    index = App(app.name, url=app.url).task(name="index")(lambda id: None)
+
+    def save_row():
+        index.put_on_success(1)
+        index.using(key=index.tube).put_on_success(2)
+
+    @app.task
+    def load() -> None:
+        in_batch(save_row)
+        index.put_on_success(3)
+        raise ConnectionError
+
+    load.put_sync()
+    for expected in [1, 2], [1, 2, 1]:
         run_tasks(app.url, app, raise_errors=False, skip_backoff=True)
-    assert attempts == [[], []]
-    assert sorted(list_ids(queue, index)) == [1, 2]
+        assert list_ids(queue, index) == expected
 
 
 @pytest.mark.parametrize(
@@ -132,6 +144,58 @@ def test_successors_that_can_never_be_put_end_the_job_at_once(app, queue, count,
     assert [run.outcome for run in run_tasks(app.url, app)] == ["dead-lettered"]
     assert problem in job.status_sync().error
     assert not list(queue.find(second.tube))
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("how", ["plain", "with a key", "in a batch"])
+def test_a_task_continues_under_its_own_unique_key(app, queue, is_async, how):
+    pages = []
+
+    def read(page: int) -> None:
+        pages.append((page, task.put_sync(9).is_new))
+        if page < 3:
+            key = f"{task.tube}{page}" if how == "with a key" else None
+            with app.batch() if how == "in a batch" else nullcontext():
+                task.using(key=key).put_on_success(page + 1)
+
+    async def read_async(page: int) -> None:
+        await asyncio.to_thread(read, page)
+
+    task = app.task(read_async if is_async else read).using(unique="import")
+    task.put_sync(1)
+    assert [run.outcome for run in run_tasks(app.url, app)] == ["done"] * 3
+    assert pages == [(1, False), (2, False), (3, False)]
+    assert task.put_sync(3).is_new
+
+
+def test_a_step_cannot_continue_under_the_key_of_its_job(app):
+    def turn_page() -> None:
+        with app.batch():
+            read.put_on_success()
+
+    read = app.task(name="read")(lambda: step_sync("next", turn_page)).using(unique="import")
+    job = read.put_sync()
+    run_tasks(app.url, app, raise_errors=False)
+    assert "own unique key is inside a step" in job.status_sync().error
+
+
+def test_a_task_is_done_if_a_replacement_has_just_taken_its_key(app, queue, monkeypatch):
+    pages, duplicate_found = [], RunningTask.duplicate_found
+
+    @app.task
+    def read(page: int) -> None:
+        pages.append(page)
+        if page == 1:
+            read.using(unique="import").put_on_success(2)
+
+    def replace_first(*arguments):
+        read.using(unique="import", replace=True).put_sync(7)
+        return duplicate_found(*arguments)
+
+    monkeypatch.setattr(RunningTask, "duplicate_found", replace_first)
+    read.using(unique="import").put_sync(1)
+    assert [run.outcome for run in run_tasks(app.url, app)] == ["done"] * 2
+    assert pages == [1, 7]
 
 
 def test_plain_put_uses_the_public_method_of_the_client(index):

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import copy_context
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Self
 from uuid import UUID, uuid4
 
 import pytest
@@ -239,7 +239,8 @@ def test_child_continues_the_trace_and_a_wait_is_no_error(app, spans):
     assert all(span.status.is_ok for span in attempts)
 
 
-def test_batch_inside_a_step_puts_its_jobs_before_the_step_ends(app, effects):
+@pytest.mark.parametrize("has_outer_batch", [False, True])
+def test_batch_inside_a_step_puts_its_jobs_before_the_step_ends(app, effects, has_outer_batch):
     notify = app.task(name="notify")(lambda: effects.run("notify"))
 
     def save() -> None:
@@ -248,12 +249,26 @@ def test_batch_inside_a_step_puts_its_jobs_before_the_step_ends(app, effects):
 
     @app.task
     def store() -> None:
-        step_sync("save", save)
-        sleep_sync("nap", DAY)
+        with app.batch() if has_outer_batch else nullcontext():
+            step_sync("save", save)
+            sleep_sync("nap", DAY)
 
     store.put_sync()
     run(app)
     assert effects == ["notify"]
+
+
+def test_step_cannot_add_a_job_to_a_batch_around_it(app):
+    notify = app.task(name="notify")(lambda: None)
+
+    @app.task
+    def store() -> None:
+        with app.batch():
+            step_sync("save", notify.put_on_success)
+
+    job = store.put_sync()
+    assert run(app) == ["dead-lettered"]
+    assert "open app.batch() in the step" in job.status_sync().error
 
 
 # -- values -------------------------------------------------------------------------------------
@@ -290,9 +305,26 @@ def test_direct_call_runs_steps_and_skips_waits(order):
         approval.wait_sync()
 
 
-def test_change_of_an_unannotated_result_is_logged(caplog):
-    assert type(step_sync("id", lambda: uuid4())) is str
-    assert "a UUID arrives as a str; use a function with a return annotation" in caplog.text
+def test_unannotated_result_must_be_plain_json():
+    with pytest.raises(RuntimeError, match=r"as str instead of UUID.*with a return annotation"):
+        step_sync("id", lambda: uuid4())
+
+
+@dataclass
+class Declined:
+    reason: str
+
+    @classmethod
+    def expired(cls) -> Self:
+        return cls("expired")
+
+    def again(self) -> Receipt | Declined:
+        return self
+
+
+@pytest.mark.parametrize("function", [Declined.expired, Declined("expired").again])
+def test_step_can_return_its_own_class_or_one_of_two(function):
+    assert step_sync("charge", function) == Declined("expired")
 
 
 def test_step_inside_a_step_is_a_plain_call(app, queue, effects):
@@ -491,10 +523,10 @@ def test_uncaught_failure_of_a_child_is_not_final_and_its_replay_is_awaited(app,
 
 
 def test_lost_result_of_a_child_buries_the_job(app, effects):
-    pack = app.task(name="pack", retain_s=None)(lambda: effects.run("pack"))
+    pack = app.task(name="pack", retain_s=0)(lambda: effects.run("pack"))
     job = app.task(name="ship")(lambda: pack.spawn_sync("pack").result_sync()).put_sync()
     assert (sorted(run(app)), effects) == (["buried", "done"], ["pack"])
-    assert "is done, but has no result" in job.status_sync().error
+    assert "is done, but the result was not retained" in job.status_sync().error
 
 
 def test_spawn_into_a_full_tube_suspends_the_job(app, queue, caplog):

@@ -104,3 +104,51 @@ def test_worker_keeps_a_result_until_the_cluster_has_room_for_it(tmp_path, start
         start(cluster, ended="abcd").read_until("waiting for the cluster: cannot store 'step:d'")
         queue.delete_many(blockers)
         assert (queue.wait(id, 60).outcome, start.list_runs()) == ("done", list("abcd"))
+
+
+GIVING_UP = """
+import asyncio
+from contextlib import suppress
+from raftd.tasks import App, step
+from tasks import note
+
+app = App("shop")
+
+async def export() -> int:
+    note("begun")
+    with suppress(asyncio.CancelledError):
+        await asyncio.sleep(600)
+    return 1
+
+@app.task
+async def notify() -> None: ...
+
+@app.task(max_attempts=1)
+async def in_step() -> None:
+    await step("export", export)
+
+@app.task(max_attempts=1)
+async def with_successors() -> None:
+    await export()
+    notify.put_on_success()
+    notify.using(unique="once").put_on_success()
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("time_limit", [None, 0.2])
+def test_task_that_gives_up_stores_no_step_and_puts_no_job(tmp_path, start, time_limit):
+    (tmp_path / "giving_up.py").write_text(GIVING_UP)
+    with LocalCluster(tmp_path, 1) as cluster, Client(url(cluster)) as queue:
+        tubes = "shop.in_step", "shop.with_successors"
+        ids = [queue.put(tube, "{}", time_limit=time_limit) for tube in tubes]
+        start.workers.url = url(cluster)
+        process = start.workers.start_app("giving_up:app", "-j", "2", "--grace", "0")
+        start.workers.wait_for("begun", 2)
+        if time_limit:
+            assert [queue.wait(id, 20).outcome for id in ids] == ["dead"] * 2
+        process.send_signal(signal.SIGTERM)
+        process.wait(20)
+        state = "buried" if time_limit else "ready"
+        assert [(job.state, job.checkpoints) for job in map(queue.peek, ids)] == [(state, 0)] * 2
+        assert queue.put("shop.probe", "") == ids[-1] + 1

@@ -7,12 +7,14 @@ import multiprocessing
 import pickle
 import threading
 from contextlib import asynccontextmanager, nullcontext
-from datetime import UTC
+from datetime import UTC, datetime
+from zoneinfo import ZoneInfo
 
 import pytest
+from pydantic import BaseModel
 
 from raftd.client import NotFound, ResultGone, TimedOut
-from raftd.tasks import App, TaskFailed, TaskStatus, clients, current_job
+from raftd.tasks import App, TaskBody, TaskFailed, TaskStatus, clients, current_job
 from raftd.testing import run_async_tasks, run_tasks
 from raftd.testing.local_cluster import wait_for
 
@@ -88,9 +90,9 @@ def test_job_of_another_task_is_not_found(app):
 
 
 def test_result_that_was_not_kept(app):
-    job = app.task(name="one", retain_s=None)(lambda: 1).put_sync()
+    job = app.task(name="one", retain_s=0)(lambda: 1).put_sync()
     run_tasks(app.url, app)
-    with pytest.raises(ResultGone, match="retain_s is unset"):
+    with pytest.raises(ResultGone, match="not retained"):
         job.result_sync(20)
 
 
@@ -292,3 +294,37 @@ def test_chain_runs_through_more_tasks_than_one_reserve_can_name(app):
     tasks = [app.task(name=f"step{number:03}")(step) for number in range(101)]
     tasks[4].put_sync(4)
     assert list_outcomes(app) == ["done"] * 5
+
+
+class Patch(BaseModel):
+    name: str | None = None
+    email: str | None = None
+
+
+def test_unset_fields_and_zones_reach_the_task_on_each_path(app, queue):
+    seen, due = [], datetime(2030, 1, 2, tzinfo=ZoneInfo("Europe/Berlin"))
+
+    @app.task(max_attempts=1)
+    def update(patch: Patch, at: datetime = due) -> None:
+        seen.append((patch.model_dump(exclude_unset=True), at.tzinfo))
+        assert len(seen) > 1
+
+    @app.task
+    def forward() -> None:
+        update.put_on_success(Patch(name="successor"), due)
+        update.spawn_sync("child", Patch(name="child"), due).result_sync()
+
+    dead = update.put_sync(Patch(name="replayed"), due)
+    assert (list_outcomes(app), dead.status_sync().state) == (["failed"], "dead")
+    queue.kick_job(dead.id)
+    update.using(unique="a").put_sync(Patch(email="unique"), due)
+    queue.put_many(update.tube, [update.encode(Patch(email="many")), update.encode(Patch())])
+    body = update.encode(Patch(name="outbox"), due)
+    id = queue.put(update.tube, TaskBody(bytes(body), body.traits), key=app.name)
+    assert queue.put(update.tube, bytes(body), key=app.name) == id  # the same fingerprint
+    assert (queue.peek(id).body, queue.peek(id).headers) == (body, {})
+    forward.put_sync()
+    list_outcomes(app)
+    names = "replayed", "replayed", "outbox", "child", "successor"
+    patches = [{"email": "unique"}, {"email": "many"}, {}, *({"name": name} for name in names)]
+    assert sorted(seen, key=repr) == sorted(((each, due.tzinfo) for each in patches), key=repr)

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from raftd.client import Client
-from raftd.testing.local_cluster import LocalCluster, free_ports
+from raftd.testing.local_cluster import LocalCluster, free_ports, wait_for
 from tests.packages.client.harness import url
 from tests.packages.work.harness import Worker, Workers
 from tests.support import forks
@@ -53,8 +53,8 @@ for number in range(MORE):
 def start(app, tmp_path):
     """Return a function that starts a worker of an application with the name of `app`."""
 
-    def start(*arguments, url=app.url, more=0):
-        (tmp_path / "shop.py").write_text(f"NAME, MORE = {app.name!r}, {more}\n{PROGRAM}")
+    def start(*arguments, url=app.url, more=0, prelude=""):
+        (tmp_path / "shop.py").write_text(f"NAME, MORE = {app.name!r}, {more}\n{prelude}{PROGRAM}")
         workers.processes.append(Worker("--url", url, *arguments, cwd=tmp_path))
         return workers.processes[-1]
 
@@ -153,7 +153,8 @@ def test_roles(app, tmp_path, start):
         assert f'app = App("{app.name}")' in output
 
         status, log = start.workers.wait(start("shop:app", "--burst", url=runner))
-        assert status == 0
+        assert status == 1
+        assert "running jobs" not in log
         assert f'cannot set the policy of {app.name}.forward: {{"max_attempts":2,' in log
         assert "raftd grant runner manage" in log
         assert "set the policy" in start.workers.wait(start("shop:app", "--burst", url=owner))[1]
@@ -164,3 +165,18 @@ def test_roles(app, tmp_path, start):
             queue.set_policy(tube, {"max_attempts": 1})
             start.workers.wait(start(f"{tube}=tasks:step", "--burst", url=runner))
             assert "successors needs the role tasks" in queue.peek(job).error
+
+
+def test_running_worker_restores_its_declaration_after_an_aborted_deployment(app, queue, start):
+    def is_in_force():
+        found = queue.policy(tube)
+        return found and found.policy.max_attempts == 2 and queue.stats(tube).watching
+
+    tube = f"{app.name}.forward"
+    start(
+        "shop:app", prelude="from raftd.work.startup import launch; launch._CHECK_INTERVAL_S = 0.05"
+    )
+    wait_for(is_in_force, 30)
+    app.task(name="forward", max_attempts=1, cron="@daily")(lambda: None)
+    app.apply()
+    wait_for(lambda: is_in_force() and not queue.schedule(tube), 30)

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from raftd.client import AsyncJob, Job, LostReservation, Refused, Successor
+from raftd.client import AsyncJob, Job, LostReservation, Refused, ResultGone, Successor
 from raftd.testing import make_async_job, make_job
 from raftd.work import Bury, DeadLetter, Retry, Snooze
 
@@ -84,4 +84,6 @@ def test_job_records_siblings_and_successors():
 def test_parent_has_counts_and_results():
     job = make_async_job(children={"dead": 1}, child_results=["a", "b"])
     assert (job.children.total, job.children.done, job.children.dead) == (3, 2, 1)
-    assert [result.text for result in asyncio.run(job.child_results())] == ["a", "b"]
+    assert [result.text for result in asyncio.run(job.child_results(partial=True))] == ["a", "b"]
+    with pytest.raises(ResultGone):
+        asyncio.run(job.child_results())

@@ -25,7 +25,7 @@ from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from pathlib import Path
 from raftd.client import Client, Successor
-from raftd.work import Dead, DeadLetter, Retry, Snooze
+from raftd.work import Bury, DeadLetter, Retry, Snooze
 
 # Waiting jobs poll the file: the other process sends no event. Sleeps of 600 s are interrupted.
 def note(text):
@@ -64,7 +64,7 @@ def decide(job):
     if verb == "reject":
         raise DeadLetter("invalid")
     if verb == "dead":
-        raise Dead("no such address")
+        raise Bury("no such address")
     if verb == "delete":
         job.delete()
     if verb == "kill":

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftd.client.calls import workers as calls
-from raftd.schema.worker_ids import NO_WORKER
+from raftd.protocol.schema.worker_ids import NO_WORKER
 from raftd.testing.local_cluster import wait_for
 from raftd.work.heartbeat import FreezeDetector
 from tests.packages.work.harness import Worker, are_deleted

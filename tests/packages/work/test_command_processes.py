@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.system import process_trees
+from raftd.common.system import process_trees
 from raftd.testing.local_cluster import wait_for
 from tests.packages.work.harness import has_exited, list_children
 

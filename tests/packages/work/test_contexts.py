@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import runpy
+from contextvars import Context, ContextVar
+from dataclasses import dataclass
+from decimal import Decimal
 
 import pytest
 
 from raftd.testing import run_async_tasks, run_tasks
+from raftd.work.runners.contexts import WorkerContext
 
 PROGRAM = """
 import asyncio, contextlib, contextvars, decimal, logging
@@ -168,3 +172,25 @@ def test_threads_keep_their_own_resources(workers, queue):
     assert (status, [queue.wait(job, 1).json for job in jobs]) == (0, [7, 50, 7, 7, 1, 1, False]), (
         log
     )
+
+
+class Row:
+    """Like a Django model, it is mutable, and has the hash of its key."""
+
+    def __hash__(self):
+        return 1
+
+
+@dataclass(frozen=True)
+class Tenant:
+    value: object
+
+
+@pytest.mark.parametrize(
+    ("value", "is_passed"),
+    [(Tenant(("a", Decimal(1))), True), (Row(), False), ((Row(),), False), (Tenant([]), False)],
+)
+def test_only_a_value_that_cannot_change_passes_to_a_thread(value, is_passed):
+    variable, context = ContextVar("tenant"), Context()
+    context.run(variable.set, value)
+    assert (variable in context.run(WorkerContext, for_threads=True).copy()) == is_passed

@@ -15,7 +15,7 @@ import asyncio
 from asgiref.sync import sync_to_async
 from django.contrib.contenttypes.models import ContentType
 from django.core.cache import caches
-from django.db import Error, connection, connections
+from django.db import Error, connection, connections, transaction
 from raftd.tasks import App
 
 app = App(NAME)
@@ -37,10 +37,10 @@ def ordinary(sql: str) -> int | None:
         return dropped.close()
     if "pool" in sql:  # stands for the pool of PostgreSQL's backend
         type(connections["default"]).pool = object()
-    if sql == "manual":  # a check would begin a transaction
-        connection.set_autocommit(False)
-        connection.is_usable = lambda: 1 / 0
-        return None
+    if sql == "manual":
+        return connection.set_autocommit(False)
+    if sql == "atomic":
+        return transaction.atomic().__enter__()
     if sql == "cache":
         return number("cache", caches["default"])
     try:
@@ -55,21 +55,29 @@ async def coroutine(sql: str) -> int | None:
     return await sync_to_async(ordinary.__wrapped__)(sql)
 
 @app.task
+def own_loop(sql: str) -> int | None:
+    return asyncio.run(coroutine(sql))
+
+@app.task
+async def two_calls(sql: str) -> list[int | None]:
+    return [await coroutine(each) for each in sql.split(",")]
+
+@app.task
 async def in_thread(sql: str) -> int | None:
     return await asyncio.to_thread(ordinary.__wrapped__, sql)
 """
+SETUP = "import os; os.environ['DJANGO_SETTINGS_MODULE'] = 'settings'"
 QUERY = "select 1"
 
 
 @pytest.fixture
 def run(workers, queue):
     def run(task, *statements, threads=1):
-        setup = "import os; os.environ['DJANGO_SETTINGS_MODULE'] = 'settings'"
         (workers.directory / "settings.py").write_text(SETTINGS)
-        (workers.directory / "shop.py").write_text(f"{setup}; NAME = {workers.tube!r}{PROGRAM}")
+        (workers.directory / "shop.py").write_text(f"NAME = {workers.tube!r}{PROGRAM}")
         workers.tube += f".{task}"
         jobs = [queue.put(workers.tube, json={"sql": sql}) for sql in statements]
-        worker = workers.start_after("pass", "shop:app", "--burst", "-j", str(threads))
+        worker = workers.start_after(SETUP, "shop:app", "--burst", "-j", str(threads))
         status, log = workers.wait(worker)
         assert status == 0, log
         return [queue.wait(job, 20).json for job in jobs]
@@ -78,7 +86,11 @@ def run(workers, queue):
 
 
 @pytest.mark.parametrize(
-    "task", ["ordinary", pytest.param("coroutine", marks=pytest.mark.extended)]
+    "task",
+    [
+        "ordinary",
+        *(pytest.param(name, marks=pytest.mark.extended) for name in ("coroutine", "own_loop")),
+    ],
 )
 def test_broken_connection_is_replaced_and_a_healthy_one_stays(run, task):
     assert run(task, QUERY, QUERY, "break", QUERY, QUERY, QUERY) == [0, 0, None, None, 1, 1]
@@ -105,8 +117,26 @@ def test_pooled_connection_is_returned_if_other_threads_need_it(run, task, threa
 
 
 @pytest.mark.extended
-def test_connection_without_autocommit_is_not_checked(run):
-    assert run("ordinary", QUERY, "manual", QUERY) == [0, None, 0]
+@pytest.mark.parametrize("statement", ["manual", "atomic"])
+@pytest.mark.parametrize("task", ["ordinary", "coroutine", "own_loop"])
+def test_next_job_does_not_inherit_a_connection_without_autocommit(run, task, statement):
+    assert run(task, QUERY, statement, QUERY, QUERY) == [0, None, 1, 1]
+
+
+@pytest.mark.extended
+def test_job_keeps_its_transaction_between_its_calls(run):
+    assert run("two_calls", f"{QUERY},manual,{QUERY}", QUERY) == [[0, None, 0], [1]]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("setup", "line"), [(SETUP, ""), ("pass", SETUP)])
+def test_function_can_import_its_models_late(setup, line, workers, queue):
+    (workers.directory / "settings.py").write_text(SETTINGS)
+    function = "def work(job):\n    import django.contrib.contenttypes.models"
+    (workers.directory / "shop.py").write_text(f"{line}\n{function}")
+    id = queue.put(workers.tube, "")
+    log = workers.wait(workers.start_after(setup, "shop:work", "--burst"))[1]
+    assert queue.peek(id) is None, log
 
 
 @pytest.mark.extended
@@ -115,8 +145,10 @@ def test_jobs_of_a_thread_share_their_cache_backend(run):
 
 
 @pytest.mark.extended
-def test_missing_settings_are_explained(workers):
-    (workers.directory / "shop.py").write_text(PROGRAM)
+@pytest.mark.parametrize("line", ["", SETUP])
+def test_missing_settings_are_explained(line, workers):
+    (workers.directory / "settings.py").write_text(SETTINGS)
+    (workers.directory / "shop.py").write_text(line + PROGRAM)
     setup = "import os; os.environ.pop('DJANGO_SETTINGS_MODULE', None)"
     status, log = workers.wait(workers.start_after(setup, "shop:app"))
     assert (status, "Traceback" in log) == (2, False)

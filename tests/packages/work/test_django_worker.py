@@ -36,10 +36,10 @@ def test_frozen_process_is_replaced(project, queue, workers):
 
 def test_retry_delay_grows(project, queue, workers):
     (id,) = project.enqueue("1 / 0")
-    for _ in range(10):
+    for _ in range(5):
         queue.reserve(workers.tube).fail(unless_backoff=True)  # without the default backoff
     project.run([*WORKER, "--burst"])
-    assert queue.peek(id).delay >= 0.89 * 0.1 * 2**10  # longer after a slow attempt
+    assert queue.peek(id).delay >= 0.89 * 3**5
 
 
 def test_result_that_cannot_be_stored_does_not_repeat_its_task(project, queue, workers):

@@ -24,7 +24,7 @@ def test_exit_is_limited_before_the_loop_waits_for_remaining_tasks(monkeypatch):
         finally:
             events.append("loop is closing")
 
-    def create_worker(options, functions, heartbeat, loop, logs_in_loop):
+    def create_worker(options, functions, heartbeat, loop, *others):
         background.append(loop.create_task(linger()))
         return Mock(run=lambda until: 0, has_stuck_calls=False)
 

@@ -76,15 +76,16 @@ def handlers(queue, workers):
 
 
 def test_process_is_replaced_if_the_only_thread_of_asgiref_is_stuck(queue, workers):
-    stuck, healthy = queue.put_many(workers.tube, ["wait forever", "healthy"])
-    process = workers.start("handlers:query", "--stop-timeout", "0", "--grace", "600")
-    workers.wait_for("begun wait forever")
+    stuck, healthy = queue.put_many(workers.tube, ["hang", "healthy"])
+    process = workers.start("handlers:query", "-j", "2", "--stop-timeout", "0", "--grace", "600")
+    workers.wait_for("begun hang")
+    workers.wait_for("awaiting healthy")
     queue.cancel(stuck)
     assert queue.wait(healthy, 10).outcome == "done"
     log = workers.stop(process)[1]
-    assert f"job {stuck} in tube {workers.tube}: abandoned, " in log
+    assert f"job {stuck} in tube {workers.tube}: stuck, " in log
     assert f"job {healthy} in tube {workers.tube}: released " in log
-    assert "all threads of an executor are stuck; exiting with status 75" in log
+    assert "a function cannot be stopped; exiting with status 75" in log
 
 
 @pytest.mark.parametrize(
@@ -127,14 +128,13 @@ def test_background_call_is_abandoned_only_after_it_has_blocked_jobs_for_a_minut
         loop.close()
 
 
-def test_process_continues_while_a_pool_has_a_free_thread(queue, workers):
+def test_process_continues_after_a_call_in_a_pool_was_interrupted(queue, workers):
     stuck = queue.put(workers.tube, "wait forever")
     process = workers.start("handlers:use_pool", "--stop-timeout", "0")
     workers.wait_for("begun wait forever")
     queue.cancel(stuck)
-    log = process.read_until(": abandoned, ")
+    log = process.read_until(": cancelled, ")
     assert queue.wait(queue.put(workers.tube, "healthy"), 20).outcome == "done"
-    workers.note("go forever")
     assert "status 75" not in log + workers.stop(process)[1]
 
 

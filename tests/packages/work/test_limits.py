@@ -11,7 +11,7 @@ import asyncio
 from raftd.client import OverQuota
 from raftd.client.calls import puts
 from raftd.client.core.core import Core
-from raftd.schema.replies import OutOfMemory
+from raftd.protocol.schema.replies import OutOfMemory
 from tasks import note, notes
 
 submit = Core.submit

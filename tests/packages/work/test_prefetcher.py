@@ -8,9 +8,9 @@ import pytest
 
 from raftd.client import NotAuthorized, TimedOut
 from raftd.client.core.reservations import Subscription
-from raftd.schema import operations as o
-from raftd.schema import replies as r
-from raftd.wire import client as w
+from raftd.protocol.schema import operations as o
+from raftd.protocol.schema import replies as r
+from raftd.protocol.wire import client as w
 from raftd.work.reserving.prefetch import Prefetcher
 from tests.packages.client.core.harness import Peer, job
 
@@ -23,9 +23,9 @@ NO_POLICY = w.PoliciesFound([], has_more=False)
 class Worker(Peer):
     """A worker with one thread. The node answers each read of a policy with `policy_reply`."""
 
-    def __init__(self, level=8, policy_reply=NO_POLICY):
+    def __init__(self, policy_reply=NO_POLICY):
         super().__init__()
-        self.attach(level=level)
+        self.attach()
         self.policy_reply, self.policy_reads = policy_reply, 0
         self.subscription = Subscription(["t"], 1, lambda: None)
         self.core.subscribe(self.subscription, self.now_s)
@@ -46,11 +46,6 @@ class Worker(Peer):
             self.prefetcher.job_ended(SHORT_ATTEMPT)
         self.prefetcher.adjust()
         return self.subscription.prefetch
-
-
-@pytest.mark.parametrize(("level", "prefetches"), [(6, False), (7, True)])
-def test_cluster_must_spare_prefetched_jobs(level, prefetches):
-    assert (Worker(level).adjust(0.2, 100) > 1) == prefetches
 
 
 @pytest.mark.parametrize(("error", "reads"), [(NotAuthorized("no"), 1), (TimedOut("no"), 2)])

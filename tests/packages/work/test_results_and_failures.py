@@ -24,13 +24,13 @@ def test_return_value_is_stored_if_possible(name, queue, workers):
         "{'a': [1, None]}": b'{"a":[1,null]}',
         "0": b"0",
         "None": b"",
-        "object()": b"",
-        "'x' * (20 << 20)": b"",
     }
-    ids = queue.put_many(workers.tube, list(results))
+    *ids, invalid, large = queue.put_many(workers.tube, [*results, "object()", "'x' * (20 << 20)"])
     log = workers.run_burst(f"tasks:{name}")
     found = [queue.result(id) for id in ids]
     assert [(job.body, job.attempts) for job in found] == [(body, 0) for body in results.values()]
+    assert "not be converted" in queue.wait(invalid).error
+    assert "too large" in queue.wait(large).error
     assert "the return value was not stored: TypeError" in log
     assert "the return value was not stored: TooLarge" in log
 

@@ -178,11 +178,10 @@ def test_each_job_has_a_root_span(sentry, workers, queue):
 @pytest.mark.parametrize("handler", ["handle", "handle_async"])
 def test_time_limit_is_reported_once(sentry, workers, queue, handler):
     queue.set_policy(workers.tube, {"max_attempts": 1, "time_limit_s": 0.3})
-    is_async = handler == "handle_async"
-    id = queue.put(workers.tube, "0" if is_async else "time.sleep(600)", headers={"sleep": "600"})
-    message = f"a job in {workers.tube} is dead: the time limit of 0.3 s was exceeded"
+    body = "0" if handler == "handle_async" else "[time.sleep(0.01) for _ in range(60_000)]"
+    id = queue.put(workers.tube, body, headers={"sleep": "600"})
     events = sentry.run(handler, "--stop-timeout=0.2")
-    assert list(map(summarize, events)) == [(id, 1, "TimeoutError" if is_async else message)]
+    assert list(map(summarize, events)) == [(id, 1, "TimeoutError")]
 
 
 @pytest.mark.extended
@@ -216,3 +215,23 @@ def test_failure_of_a_django_task_is_reported_once(sentry, workers, queue):
     project.run([*WORKER, "--burst"])
     expected = [(ids[0], 1, "ZeroDivisionError"), (ids[1], 1, "OSError")]
     assert list(map(summarize, sentry.read())) == expected
+
+
+@pytest.mark.extended
+def test_arguments_of_a_task_are_not_in_the_frames_of_raftd(sentry, workers, queue):
+    program = f"""
+from raftd.tasks import App
+app = App({workers.tube!r})
+
+@app.task(max_attempts=1)
+def connect(password: str) -> None:
+    raise ConnectionError
+"""
+    collection = {"queues": False, "stack_frame_variables": {"mode": "denylist"}}
+    options = {} if sentry_sdk.VERSION.startswith("2.") else {"data_collection": collection}
+    (workers.directory / "shop.py").write_text(f"OPTIONS = {options}{SETUP}{program}")
+    workers.tube += ".connect"
+    queue.put_many(workers.tube, json=[{"password": "hunter2"}, {"password": ["hunter2"]}])
+    workers.wait(workers.start_after("pass", "shop:app", "--burst"))
+    assert len(events := sentry.read()) == 2
+    assert "hunter2" not in json.dumps(events)

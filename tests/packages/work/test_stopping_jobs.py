@@ -12,8 +12,8 @@ from raftd.testing import make_async_job
 from raftd.testing.local_cluster import wait_for
 from raftd.work.commands import runner
 from raftd.work.outcome import Attempt
-from raftd.work.stuck_calls import MAX_ABANDONED, STUCK_STATUS
-from tests.packages.work.harness import Worker, has_exited
+from raftd.work.stuck_calls import STUCK_STATUS
+from tests.packages.work.harness import has_exited, list_children
 
 pytestmark = pytest.mark.slow
 
@@ -45,24 +45,93 @@ def test_cancelled_job_keeps_its_slot_while_its_thread_runs(queue, workers):
     assert [queue.wait(id, 20).outcome for id in (first, second)] == ["done", "done"]
 
 
+EXCLUSIVE = """
+import asyncio, fcntl, time
+from tasks import note
+
+def work(job):
+    with open("lock", "w") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return note("overlap")
+        note("begun")
+        try:
+            while True:
+                time.sleep(float(job.text))
+        except BaseException as error:
+            note(type(error).__name__)
+            if "swallow" not in job.headers:
+                raise
+
+async def in_thread(job):
+    await asyncio.to_thread(work, job)
+"""
+
+
+def start_exclusive(workers, function, timeout):
+    (workers.directory / "exclusive.py").write_text(EXCLUSIVE)
+    return workers.start(f"exclusive:{function}", "-j", "2", "--stop-timeout", timeout)
+
+
+@pytest.mark.parametrize(
+    "function", ["work", pytest.param("in_thread", marks=pytest.mark.extended)]
+)
+def test_function_is_interrupted_before_its_retry_starts(function, queue, workers):
+    queue.set_policy(workers.tube, {"max_attempts": 2, "backoff": [0]})
+    id = queue.put(workers.tube, "0.01", time_limit=0.2)
+    process = start_exclusive(workers, function, "0.1")
+    log = process.read_until("dead after attempt 2")
+    assert workers.notes() == "begun\nJobInterrupted\n" * 2
+    errors = [attempt.error for attempt in queue.peek(id).failed_attempts]
+    assert errors == ["the time limit of 0.2 s was exceeded"] * 2
+    assert "exclusive.py" in queue.peek(id).traceback
+    assert "stuck" not in log
+
+
 @pytest.mark.extended
-def test_stuck_thread_is_logged_and_replaced(queue, workers):
+@pytest.mark.parametrize("headers", [{}, {"swallow": ""}])
+def test_interrupted_job_is_cancelled_after_its_function_has_ended(headers, queue, workers):
+    id = queue.put(workers.tube, "0.3", headers=headers)
+    start_exclusive(workers, "work", "0")
+    workers.wait_for("begun")
+    queue.cancel(id)
+    assert queue.wait(id, 20).outcome == "cancelled"
+    assert workers.notes() == "begun\nJobInterrupted\n"
+
+
+@pytest.mark.load
+@pytest.mark.parametrize("function", ["work", "in_thread"])
+def test_job_of_a_stuck_function_ends_only_with_its_process(function, queue, workers):
     queue.set_policy(workers.tube, {"max_attempts": 1})
-    late = queue.put(workers.tube, "wait late", time_limit=0.05)
-    cancelled, last = queue.put_many(workers.tube, ["wait cancelled", "last"])
-    process = workers.start("tasks:work", "--stop-timeout", "0")
-    workers.wait_for("begun wait cancelled")
-    queue.cancel(cancelled)
-    outcomes = [queue.wait(id, 20).outcome for id in (late, cancelled, last)]
-    assert outcomes == ["dead", "cancelled", "done"]
-    log = process.read_until(f"job {late} in tube {workers.tube}: dead after attempt 1")
-    status, end = workers.stop(process)
-    log += end
-    assert status == 0, log
-    assert "the function was still running 0 s after the cancellation\nStack" in log
-    assert 'tasks.py", line' in log
-    assert "threading.py" not in log.rpartition("Stack")[2]
-    assert "the time limit of 0.05 s was exceeded" in log
+    id = queue.put(workers.tube, "600", time_limit=0.2)
+    process = start_exclusive(workers, function, "0")
+    workers.wait_for("begun")
+    (child,) = list_children(process.pid)
+    assert queue.wait(id, 20).outcome == "dead"
+    assert has_exited(child)
+    assert queue.peek(id).error == "the time limit of 0.2 s was exceeded"
+    log = process.read_until("dead after attempt 1 (max_attempts is 1): the time limit")
+    assert "the function has not ended after the time limit\nStack" in log
+    assert "time.sleep(float(job.text))" in log
+    assert "threading.py" not in log
+
+
+@pytest.mark.load
+@pytest.mark.parametrize("grace", ["600", "0"])
+def test_other_jobs_of_a_stuck_process_finish_or_are_handed_back(grace, queue, workers):
+    stuck, other = queue.put_many(workers.tube, ["hang", "wait a"])
+    process = workers.start("tasks:work", "-j", "2", "--stop-timeout", "0", "--grace", grace)
+    workers.wait_for("begun hang")
+    workers.wait_for("begun wait a")
+    queue.cancel(stuck)
+    process.read_until("a function cannot be stopped; exiting with status 75")
+    assert queue.peek(stuck).state == "reserved"
+    workers.wait_for("begun wait a", runs := 2 if grace == "0" else 1)
+    workers.note("go a")
+    assert (queue.wait(other, 20).outcome, queue.wait(other).attempts) == ("done", 0)
+    assert queue.wait(stuck, 20).outcome == "cancelled"
+    assert workers.notes().count("begun wait a") == runs
 
 
 def test_time_limit_cancels_a_task(queue, workers):
@@ -101,23 +170,14 @@ def test_cancellation_ends_the_process_group_of_a_command(trap, timeout, outcome
     wait_for(lambda: has_exited(child), 20, "the child process exits")
 
 
-def put_stuck_jobs(queue, workers, body, count=1):
+def put_stuck_job(queue, workers, body):
     queue.set_policy(workers.tube, {"max_attempts": 1})
-    queue.put_many(workers.tube, [body] * count, time_limit=0.2)
-
-
-@pytest.mark.load
-def test_process_with_too_many_stuck_threads_is_replaced(queue, workers):
-    put_stuck_jobs(queue, workers, "wait forever", MAX_ABANDONED)
-    options = "--concurrency", str(MAX_ABANDONED), "--stop-timeout", "0"
-    process = workers.start("tasks:work", *options)
-    log = process.read_until(f"exited with status {STUCK_STATUS}; restarting it")
-    assert f"{MAX_ABANDONED} functions have not returned; exiting with status 75" in log
+    queue.put(workers.tube, body, time_limit=0.2)
 
 
 @pytest.mark.load
 def test_process_with_a_blocked_event_loop_is_replaced(queue, workers):
-    put_stuck_jobs(queue, workers, "block")
+    put_stuck_job(queue, workers, "block")
     process = workers.start("tasks:work_async", "--processes", "2", "--stop-timeout", "0")
     log = process.read_until("restarting it")
     assert "the event loop is still blocked" in log
@@ -125,35 +185,13 @@ def test_process_with_a_blocked_event_loop_is_replaced(queue, workers):
 
 
 @pytest.mark.load
-def test_stuck_calls_delay_neither_other_jobs_nor_the_exit(queue, workers):
-    other = f"{workers.tube}.threads"
-    queue.set_policies({tube: {"max_attempts": 1} for tube in (workers.tube, other)})
-    queue.put_many(workers.tube, ["stubborn", "thread"], time_limit=0.3)
-    queue.put(other, "hang", time_limit=0.3)
+def test_process_with_a_task_that_ignores_its_cancellation_is_replaced(queue, workers):
+    put_stuck_job(queue, workers, "stubborn")
     queue.put(workers.tube, "last")
-    tasks = workers.start("tasks:work_async", "--stop-timeout", "0")
-    threads = Worker(
-        f"{other}=tasks:work", "--stop-timeout", "0", "--url", workers.url, cwd=workers.directory
-    )
-    workers.processes.append(threads)
-    threads.read_until(": failed, ")
-    threads.terminate()
-    tasks.read_until("await asyncio.sleep(600)")
-    tasks.read_until(": abandoned, ")
+    process = workers.start("tasks:work_async", "--stop-timeout", "0")
+    process.read_until("await asyncio.sleep(600)")
     workers.wait_for("done last")
-    assert (workers.stop(tasks)[0], workers.wait(threads)[0]) == (0, 0)
-
-
-@pytest.mark.extended
-def test_mixed_worker_abandons_the_threads_of_async_functions(queue, workers):
-    queue.set_policy(workers.tube, {"max_attempts": 1})
-    ids = queue.put_many(workers.tube, ["thread"] * MAX_ABANDONED)
-    options = "--concurrency", str(MAX_ABANDONED), "--stop-timeout", "0"
-    process = workers.start("tasks:work_async", f"{workers.tube}.other=tasks:work", *options)
-    workers.wait_for("in a thread", MAX_ABANDONED)
-    queue.cancel_many(ids)
-    log = process.read_until(f"exited with status {STUCK_STATUS}; restarting it")
-    assert f"{MAX_ABANDONED} functions have not returned" in log
+    assert workers.stop(process)[0] == 0
 
 
 @pytest.mark.load

@@ -12,7 +12,7 @@ from importlib.util import find_spec
 
 import pytest
 
-from raftd.errors import LocalError
+from raftd.common.errors import LocalError
 from raftd.testing.local_cluster import free_ports, wait_for
 from tests.packages.work.harness import are_deleted, count_workers, has_exited, list_children
 from tests.support.paths import ROOT

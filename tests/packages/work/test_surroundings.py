@@ -15,8 +15,8 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.client.calls import arguments
-from raftd.client.url import url_or_default
-from raftd.client.url_parameters import parse_parameters
+from raftd.protocol.connection.url import url_or_default
+from raftd.protocol.connection.url_parameters import parse_parameters
 from raftd.testing import make_async_job, make_job
 from raftd.work import signals, supervisor
 from raftd.work.commands.runner import CommandRunner

@@ -204,7 +204,7 @@ def test_forked_process_exits_on_immediate_signal():
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("verb", ["thread", "convert"])
+@pytest.mark.parametrize("verb", ["thread", "convert", "finish"])
 def test_task_that_hides_its_cancellation_is_released(verb, queue, workers):
     job = queue.put(workers.tube, verb)
     process = workers.start("tasks:work_async", "--grace", "0.1")

@@ -9,7 +9,7 @@ from itertools import accumulate, pairwise
 
 import pytest
 
-from raftd.pki.authority import new_authority, write
+from raftd.server.pki.authority import new_authority, write
 from tests.clusters.frameworks.harness import WAIT_S
 from tests.protocols.conformance.harness import exclusive
 from tests.protocols.languages.harness import wait_until

@@ -38,9 +38,9 @@ class ClientCommands(NamedTuple):
 
 PYTHON = ClientCommands(
     "python {programs}/program.py {tube} {count}",
-    "env PYTHONPATH={programs} raftd work {tube}=program:handle --threads 1 --prefetch 3 --grace 1",
+    "env PYTHONPATH={programs} raftd work {tube}=program:handle -j 1 --prefetch 3 --grace 1",
     "python {programs}/program.py {tube}",
-    "env PYTHONPATH={programs} raftd work {tube}=program:handle --threads {concurrency}",
+    "env PYTHONPATH={programs} raftd work {tube}=program:handle --concurrency {concurrency}",
 )
 
 

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from raftd.errors import RaftdError
+from raftd.common.errors import RaftdError
 from tests.protocols.conformance import cases
 from tests.protocols.conformance.harness import PYTHON, CaseRunner, ClientCommands, list_selected
 

@@ -16,7 +16,7 @@ from collections import Counter
 from random import Random
 from types import FrameType
 
-from raftd.limits import MAX_FRAME_BYTES
+from raftd.common.limits import MAX_FRAME_BYTES
 from tests.protocols.fuzzing.mutate import load_corpus, mutate
 from tests.protocols.fuzzing.targets import TARGETS, use_corpus
 

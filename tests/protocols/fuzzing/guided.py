@@ -13,7 +13,9 @@ from tempfile import TemporaryDirectory
 
 import atheris
 
-with atheris.instrument_imports(include=["raftd.wire", "raftd.storage", "raftd.jobs"]):
+with atheris.instrument_imports(
+    include=["raftd.protocol.wire", "raftd.server.storage", "raftd.server.jobs"]
+):
     from tests.protocols.fuzzing.mutate import load_corpus
     from tests.protocols.fuzzing.targets import TARGETS, use_corpus
 

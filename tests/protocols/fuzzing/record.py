@@ -21,17 +21,17 @@ from twisted.internet.threads import blockingCallFromThread
 from raftd.client import Successor
 from raftd.client.blocking import Client
 from raftd.client.core.core import Core
-from raftd.jobs.machine import StateMachine
-from raftd.jobs.snapshot.write import dump
 from raftd.lab.chaos.proxy import ProxyLink
 from raftd.lab.chaos.python_clients import RecordedCore
 from raftd.lab.chaos.run import ProxiedCluster
 from raftd.lab.sim.environment.disk import MemoryFileSystem
 from raftd.raft.messages import Configuration, EntryKind
-from raftd.storage.filesystem import RealFileSystem
-from raftd.storage.log import SegmentedLog
-from raftd.storage.segment_format import ID_BYTES
-from raftd.storage.snapshots import Meta, encode
+from raftd.server.jobs.machine import StateMachine
+from raftd.server.jobs.snapshot.write import dump
+from raftd.server.storage.filesystem import RealFileSystem
+from raftd.server.storage.log import SegmentedLog
+from raftd.server.storage.segment_format import ID_BYTES
+from raftd.server.storage.snapshots import Meta, encode
 from raftd.testing.local_cluster import wait_for
 from tests.protocols.fuzzing.mutate import CORPUS
 
@@ -189,7 +189,9 @@ def _work(cluster: ProxiedCluster, examples: _Examples) -> None:
         client.policy("policy")
         list(client.policies())
         client.replay(
-            client.count_dead("mail", error="broke", origin="mail", newer=60)[1], "move", "again"
+            client.count_dead("mail", error="broke", source_tube="mail", newer=60)[1],
+            "move",
+            "again",
         )
         client.set_schedule(
             "beat", {"tube": "beats", "body": "beat", "every_s": 0.5, "catch_up": "one"}

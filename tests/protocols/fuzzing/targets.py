@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 
-from raftd.errors import CorruptionError, FrameError, TooOld
-from raftd.jobs.snapshot.read import Loader
+from raftd.common.errors import CorruptionError, FrameError, TooOld
+from raftd.common.limits import MAX_FRAME_BYTES, MAX_JOB_BYTES
 from raftd.lab.sim.environment.disk import MemoryFileSystem
-from raftd.limits import MAX_FRAME_BYTES, MAX_JOB_BYTES
-from raftd.schema import commands
-from raftd.storage.log import SegmentedLog
-from raftd.storage.segment_format import ID_BYTES
-from raftd.storage.snapshots import SnapshotReader
-from raftd.storage.vote import decode_slot
-from raftd.wire import client, line, peer
-from raftd.wire.frames import FrameDecoder, frame
-from raftd.wire.validation import find_problem, find_search_problem
+from raftd.protocol.schema import commands
+from raftd.protocol.wire import client, line, peer
+from raftd.protocol.wire.frames import FrameDecoder, frame
+from raftd.protocol.wire.validation import find_problem, find_search_problem
+from raftd.server.jobs.snapshot.read import Loader
+from raftd.server.storage.log import SegmentedLog
+from raftd.server.storage.segment_format import ID_BYTES
+from raftd.server.storage.snapshots import SnapshotReader
+from raftd.server.storage.vote import decode_slot
 
 
 def _pieces(data: bytes, random: Random) -> list[bytes]:

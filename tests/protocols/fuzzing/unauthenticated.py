@@ -16,15 +16,15 @@ from typing import Any
 
 from twisted.internet.task import Clock
 
-from raftd.limits import MAX_FRAME_BYTES
-from raftd.server.auth.authentication import Authentication
-from raftd.web.auth.authenticate import RequestAuthenticator
-from raftd.web.auth.cookies import BrowserSessions
-from raftd.web.http.site import HttpRequest, Site
-from raftd.wire import client as w
-from raftd.wire.frames import frame
-from tests.packages.server.harness import Listener, Listeners, make_users
-from tests.packages.web.calls import router_of
+from raftd.common.limits import MAX_FRAME_BYTES
+from raftd.protocol.wire import client as w
+from raftd.protocol.wire.frames import frame
+from raftd.server.listeners.auth.authentication import Authentication
+from raftd.server.web.auth.authenticate import RequestAuthenticator
+from raftd.server.web.auth.cookies import BrowserSessions
+from raftd.server.web.http.site import HttpRequest, Site
+from tests.packages.server.listeners.harness import Listener, Listeners, make_users
+from tests.packages.server.web.calls import router_of
 from tests.protocols.fuzzing.__main__ import peak_bytes
 from tests.protocols.fuzzing.mutate import load_corpus, mutate
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from raftd.client import Client
-from raftd.pki.authority import write
+from raftd.server.pki.authority import write
 from raftd.testing.local_cluster import free_ports, wait_for
 from tests.clusters.frameworks.harness import WAIT_S, kill
 from tests.clusters.harness import Closed, LineClient

@@ -290,7 +290,8 @@ def test_webhook_receives_each_job_until_it_succeeds(site):
         def do_POST(self):
             body = self.rfile.read(int(self.headers["Content-Length"]))
             received.append((body, self.headers["Content-Type"], self.headers["Idempotency-Key"]))
-            self.send_response(500 if len(received) == 1 else 200)
+            self.send_response({1: 500, 2: 302}.get(len(received), 200))
+            self.send_header("Location", "/login")
             self.end_headers()
             self.wfile.write(b"thanks")
 
@@ -310,9 +311,9 @@ def test_webhook_receives_each_job_until_it_succeeds(site):
                 result = site.queue.wait(id, WAIT_S)
                 worker.process.send_signal(signal.SIGTERM)
                 worker.wait()
-            assert (result.outcome, result.attempts, result.text) == ("done", 1, "thanks")
+            assert (result.outcome, result.attempts, result.text) == ("done", 2, "thanks")
             key = str(id) if has_key else None
-            assert received == [(b'{"order": 18}', "application/json", key)] * 2
+            assert received == [(b'{"order": 18}', "application/json", key)] * 3
 
 
 def test_workers_behind_the_proxy_finish_all_jobs_in_a_rolling_restart(site):

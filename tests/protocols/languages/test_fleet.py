@@ -6,7 +6,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from raftd.system.processes import adjust_descriptor_limit
+from raftd.common.system.processes import adjust_descriptor_limit
 from tests.clusters.frameworks.harness import WAIT_S
 from tests.clusters.harness import LineClient
 from tests.protocols.languages.harness import Deployment

@@ -10,7 +10,7 @@ import subprocess
 import pytest
 
 from tests.clusters.harness import ProcessCluster
-from tests.packages.web.harness import create_listener
+from tests.packages.server.web.harness import create_listener
 from tests.protocols.languages.harness import HERE, find_commands, require
 
 pytestmark = pytest.mark.extended
@@ -23,7 +23,6 @@ def test_fields_with_defaults_are_required_only_where_they_are_always_present():
     assert schemas["Reserve"]["properties"]["count"]["description"].endswith("Default: `1`.")
     assert schemas["Figures"]["required"] == list(schemas["Figures"]["properties"])
     assert schemas["Stored"]["required"] == ["ids"]
-    assert "aliases" not in schemas["Problem"]["required"]
     assert schemas["Backoff"]["required"] == ["initial_s"]
     assert schemas["BackoffReply"]["required"] == ["initial_s", "factor", "max_s"]
 

@@ -8,9 +8,9 @@ import pytest
 from raftd.common.note import Note
 from raftd.raft.messages import Configuration
 from raftd.raft.ready import Role, RoleChange
-from raftd.server.context import ServerContext
-from raftd.server.event_reporter import EventReporter
-from raftd.web.v1.router import OTHER_ROUTES
+from raftd.server.listeners.context import ServerContext
+from raftd.server.listeners.event_reporter import EventReporter
+from raftd.server.web.v1.router import OTHER_ROUTES
 
 (EVENTS,) = (route.events for route in OTHER_ROUTES if route.path == "/events")
 

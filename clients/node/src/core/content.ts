@@ -1,3 +1,5 @@
+import { parse } from "./json.js";
+
 /** The bytes of a job or a result, with their decoded forms. */
 export class Content<Data = unknown> {
   #json: Data | undefined;
@@ -18,7 +20,7 @@ export class Content<Data = unknown> {
   /** The body as JSON. Throws SyntaxError. The value is not checked against its declared type. */
   get json(): Data {
     if (!this.body.length) throw new SyntaxError(this.#messageIfEmpty);
-    this.#json ??= JSON.parse(this.text) as Data;
+    this.#json ??= parse(this.text) as Data;
     return this.#json;
   }
 }

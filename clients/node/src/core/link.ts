@@ -16,7 +16,7 @@
  * event loop, whereas timeouts hardly advance in blocks.
  */
 
-import { NotAuthorized, type RaftdError } from "../errors.js";
+import { NotAuthorized, type RaftdError, Refused } from "../errors.js";
 import type { Clock } from "./clock.js";
 import { FrameReader, headerFor } from "./frames.js";
 import { Nodes } from "./nodes.js";
@@ -52,11 +52,19 @@ const PING_ID = -2;
 const CHECK_ID = -3;
 const LEADER_ID = -4;
 
+const NODE_TOO_OLD =
+  "the node is older than version 0.8.0: upgrade every node to 0.8.0 first, or stop all nodes " +
+  "and upgrade them together (see `raftd docs versions`)";
+/** This is temporary: a new cluster of 0.8.0 passes through this state. */
+const CLUSTER_TOO_OLD =
+  `the cluster has not reached feature level ${protocol.MIN_LEVEL} yet; all of its nodes must be ` +
+  "running, with raftd 0.8.0 or later";
+
 export interface LinkListener {
   attached(hello: NodeHello): void;
   replied(id: number, reply: Fields): void;
-  /** A node in the URL has refused the credentials. */
-  loginRefused(error: RaftdError): void;
+  /** A node in the URL has refused the credentials, or the only reachable nodes are too old. */
+  helloRefused(error: RaftdError): void;
 }
 
 /** The state of one socket. */
@@ -109,6 +117,8 @@ export class Link {
   #pending: Connection[] = [];
   /** The addresses that the client has left in its search for a useful node. */
   #left: Address[] = [];
+  /** The addresses that have failed before the client was first attached. */
+  readonly #failed = new Set<string>();
 
   /** The time for the last handshake, and the last such time that has expired, or 0. */
   #helloTimeoutMs = 0;
@@ -195,7 +205,8 @@ export class Link {
 
   close(reason: string, connection = this.current): void {
     if (!connection) return;
-    this.problem = `${connection.address.host}:${connection.address.port}: ${reason}`;
+    this.problem = `${format(connection.address)}: ${reason}`;
+    if (!this.#clusterId) this.#failed.add(format(connection.address));
     if (connection === this.current) {
       this.current = undefined;
     } else {
@@ -214,16 +225,30 @@ export class Link {
       if (!bodies.length) connection.served(); // a large reply is arriving
       for (const body of bodies) {
         if (!this.uses(connection)) return; // an earlier frame has closed it
-        if (!connection.hello) connection.hello = checkLevel(protocol.decodeHello(body));
+        if (!connection.hello) this.#helloReceived(connection, protocol.decodeHello(body));
         else this.#replyReceived(connection, protocol.decodeReply(body));
       }
     } catch (error) {
       // A node at a learned address may belong to another cluster, with other users.
       if (error instanceof NotAuthorized && this.nodes.isGiven(connection.address)) {
-        this.listener.loginRefused(error);
+        this.listener.helloRefused(error);
       }
       this.close((error as Error).message, connection);
     }
+  }
+
+  /** Throw unless the node and its cluster have reached `MIN_LEVEL`. */
+  #helloReceived(connection: Connection, hello: NodeHello): void {
+    const where = format(connection.address);
+    if (hello.level < protocol.MIN_LEVEL) {
+      const others = this.nodes.addresses.map(format).filter((address) => address !== where);
+      if (!this.#clusterId && others.every((address) => this.#failed.has(address))) {
+        this.listener.helloRefused(new Refused(`${where}: ${NODE_TOO_OLD}`));
+      }
+      throw new Error(NODE_TOO_OLD);
+    }
+    if (hello.clusterLevel < protocol.MIN_LEVEL) throw new Error(CLUSTER_TOO_OLD);
+    connection.hello = hello;
   }
 
   #replyReceived(connection: Connection, { id, reply }: { id: number; reply: Fields }): void {
@@ -304,7 +329,6 @@ export class Link {
   }
 }
 
-function checkLevel(hello: NodeHello): NodeHello {
-  if (hello.level < protocol.MIN_LEVEL) throw new Error("the node is older than raftd 0.6.0");
-  return hello;
+function format({ host, port }: Address): string {
+  return `${host}:${port}`;
 }

@@ -10,8 +10,12 @@ import { Content } from "./content.js";
 import { decode, encode, type Value } from "./msgpack.js";
 
 /** The feature level of this client, and the lowest that it accepts from a node. */
-export const LEVEL = 12;
-export const MIN_LEVEL = 11;
+export const LEVEL = 13;
+export const MIN_LEVEL = 12;
+/** From this level on, results are kept by default, and the cause of a missing one is recorded. */
+const RESULTS_LEVEL = 13;
+/** From this level on, a worker can have time to stop a handler after its time limit. */
+const STOP_LEVEL = 13;
 export const MAX_CREDIT = 1000;
 export const MAX_JOBS_PER_PUT = 1000;
 export const MAX_JOBS_PER_OPERATION = 400;
@@ -28,10 +32,10 @@ export type Fields = any[];
 export interface Request<T = unknown> {
   /** An operation changes the queue. A wait is a read that the node holds for a while. */
   readonly kind: "operation" | "read" | "wait";
-  /** Return the fields for a node's feature level. A job's delay can depend on the current time. */
-  fields(level: number): readonly Value[];
-  /** The options that a node at `MIN_LEVEL` lacks, if the request uses one of them. */
-  readonly newFeature?: string;
+  /** Return the fields for a node of this level. A job's delay can depend on the current time. */
+  fields(level?: number): readonly Value[];
+  /** The feature level that the node must support. An older node ignores unknown fields. */
+  readonly level?: number;
   /** The arguments, if the operation is a put. */
   readonly put?: Put;
   /** Whether the request overtakes those that have not been sent. */
@@ -129,7 +133,9 @@ export interface NodeHello {
   readonly epoch: number;
   /** The ID of the last operation that the session has applied. */
   readonly lastId: number;
+  /** The newest feature level that the node supports, and the level that its cluster uses. */
   readonly level: number;
+  readonly clusterLevel: number;
 }
 
 export function encodeHello(session: Uint8Array, name: string, login: Credentials): Buffer {
@@ -146,9 +152,9 @@ export function decodeHello(body: Buffer): NodeHello {
     throw toError(decodeReply(body).reply) ?? new RangeError("malformed hello");
   }
   const fields = decode(body.subarray(MAGIC.length)) as Fields;
-  const [, node, maxJobBytes, session, epoch, lastId, , , level = 0] = fields;
+  const [, node, maxJobBytes, session, epoch, lastId, , , level = 0, , clusterLevel = 0] = fields;
   const maxRequestBytes = 2 * Math.max(maxJobBytes, 1 << 20);
-  return { node, maxRequestBytes, session, epoch, lastId, level };
+  return { node, maxRequestBytes, session, epoch, lastId, level, clusterLevel };
 }
 
 function read<T>(fields: Value[], parse: Request<T>["parse"]): Request<T> {
@@ -206,19 +212,17 @@ export interface Put {
   readonly isFollowUp?: true;
 }
 
+/** The fields of a put after `is_follow_up`: their defaults, and then `is_key_chosen`. */
+const CHOSEN_KEY = [null, false, false, false, null, 0, [], true];
+
 /** Put jobs atomically. The result is their IDs. */
 export function put(put: Put): Request<number[]> {
   const fields = () => [
     ...[1, put.tube, put.jobs.map(withDelayMs), put.idempotencyKey, EMPTY, put.unique],
     ...[put.takesDefaultPriority, put.takesDefaultTtr, put.ttlMs, put.copyTo, put.onlyExisting],
-    ...[
-      put.headers,
-      put.timeLimitMs,
-      put.group,
-      put.parent,
-      put.openMs,
-      ...(put.isFollowUp ? [true] : []),
-    ],
+    ...[put.headers, put.timeLimitMs, put.group, put.parent, put.openMs],
+    ...(put.idempotencyKey || put.isFollowUp ? [put.isFollowUp ?? null] : []),
+    ...(put.idempotencyKey ? CHOSEN_KEY : []),
   ];
   const parse = ([, first, length]: Fields) => Array.from({ length }, (_, index) => first + index);
   return { kind: "operation", fields, put, parse, toError: (reply) => toParentError(reply, [put]) };
@@ -263,9 +267,8 @@ export interface Delivery {
   readonly parent: number;
   readonly children: Children | undefined;
   readonly ttlLeftMs: number;
-  /** Both are undefined below feature level 12. */
-  readonly createdMs: number | undefined;
-  readonly isLastAttempt: boolean | undefined;
+  readonly createdMs: number;
+  readonly isLastAttempt: boolean;
   /** The number of checkpoints, or undefined if the job must not begin its steps. */
   readonly checkpoints: number | undefined;
 }
@@ -299,8 +302,8 @@ function toDelivery(fields: Fields): Delivery {
     isCancelled,
     children: toChildren(children),
     ttlLeftMs: ttlLeftMs ?? Infinity,
-    createdMs: fields[15] ?? undefined,
-    isLastAttempt: fields[16] ?? undefined,
+    createdMs: fields[15],
+    isLastAttempt: fields[16],
     checkpoints: fields[17] ?? undefined,
   };
 }
@@ -350,16 +353,23 @@ export interface Failure {
   readonly stack: string;
 }
 
+/** The result of a done job, or the reason why the value of its handler is not sent. */
+export type Result = Buffer | "too-large" | "unconvertible";
+
 function change(tag: number, jobs: readonly Delivery[], ...fields: Value[]): Change {
   return operation([tag, jobs.map((job) => [job.id, job.token]), ...fields], ([, ids]) => ids);
 }
 
 export const touch = (jobs: readonly Delivery[]) => ({ ...change(10, jobs), isUrgent: true });
 export const release = (jobs: readonly Delivery[]) => change(7, jobs);
-export const startTimeLimit = (jobs: readonly Delivery[]) => change(25, jobs);
-export const remove = (jobs: readonly Delivery[], result: Buffer = EMPTY) =>
-  change(6, jobs, result);
+export const remove = (jobs: readonly Delivery[], result: Result = EMPTY) =>
+  typeof result === "string" ? change(6, jobs, EMPTY, null, result) : change(6, jobs, result);
 export const snooze = (job: Delivery, delayMs: number) => change(7, [job], delayMs, null, true);
+
+/** With `stopMs`, a job stays reserved for that time after its limit, or until it is failed. */
+export function startTimeLimit(jobs: readonly Delivery[], stopMs: number, level: number): Change {
+  return level < STOP_LEVEL ? change(25, jobs) : { ...change(25, jobs, stopMs), level: STOP_LEVEL };
+}
 
 export function reportProgress(job: Delivery, fraction: number, text: string): Change {
   return change(26, [job], fraction, text);
@@ -380,10 +390,15 @@ export function deadLetter(job: Delivery, { message, stack }: Failure): Change {
 }
 
 /** Delete a job and put its successors, or do neither. */
-export function removeAndPut(job: Delivery, puts: readonly Put[], result: Buffer = EMPTY): Change {
-  const fields = () => [28, [job.id, job.token], puts.map((one) => put(one).fields(LEVEL)), result];
+export function removeAndPut(job: Delivery, puts: readonly Put[], result: Result = EMPTY): Change {
+  const last = typeof result === "string" ? [EMPTY, result] : [result];
+  const fields = () => [28, [job.id, job.token], puts.map((one) => put(one).fields()), ...last];
   const parse = ([tag, ids]: Fields) => (tag === 26 ? ids : []);
-  return { kind: "operation", fields, parse, toError: (reply) => toParentError(reply, puts) };
+  const toError = (reply: Fields) =>
+    reply[0] === 19
+      ? new errors.KeyReused("another job holds the unique key of a successor")
+      : toParentError(reply, puts);
+  return { kind: "operation", fields, parse, toError };
 }
 
 // -- steps ----------------------------------------------------------------------------------------
@@ -403,8 +418,7 @@ export function checkpoint(
   resetsAttempts: boolean,
   runMs: number,
 ): Request<Checkpointed> {
-  const content = () =>
-    Buffer.isBuffer(value) ? [value, null] : [EMPTY, put(value).fields(LEVEL)];
+  const content = () => (Buffer.isBuffer(value) ? [value, null] : [EMPTY, put(value).fields()]);
   return {
     kind: "operation",
     fields: () => [32, [job.id, job.token], name, ...content(), resetsAttempts, Math.round(runMs)],
@@ -436,7 +450,6 @@ export function signal(id: number, name: string, body: Buffer): Request<boolean>
   const problem = `job ${id} does not exist, or ended long ago`;
   return {
     ...operation([33, id, name, body], ([, isStored]) => isStored),
-    newFeature: "sendSignal",
     toError: ([tag]) => (tag === 10 ? new errors.NotFound(problem) : undefined),
   };
 }
@@ -465,7 +478,6 @@ export function checkpoints(
       page.map(toInfo),
       after + page.length < total ? after + page.length : null,
     ]),
-    newFeature: "reading checkpoints",
     toError: ([tag, page]) => (tag === 91 && !page ? new errors.NotFound(problem) : undefined),
   };
 }
@@ -508,12 +520,12 @@ export interface AnyJobInfo<Data = unknown> extends Content<Data> {
   parent: number | undefined;
   children: Children | undefined;
   /** The times of the put, of the running or successful attempt, and of the end, if known. */
-  createdAt: Date | undefined;
+  createdAt: Date;
   startedAt: Date | undefined;
   finishedAt: Date | undefined;
   /** Whether the history has only the start of the body. */
   isBodyCut: boolean;
-  /** The retained result of a done job. A search does not return it. */
+  /** The result of a done job, if it is found. A search omits it, and `wait` explains a loss. */
   result: Content | undefined;
   /** The number of values that the job's steps have stored. */
   checkpoints: number;
@@ -535,42 +547,33 @@ function toJobInfo<Data>(job: Fields): JobInfo<Data> {
     progress: fraction === null ? undefined : { fraction, text },
     ...{ origin: job[18], failuresAtDeath: job[19], isCancelled: job[27] },
     ...{ parent: job[34] || undefined, children: toChildren(job[35]) },
-    ...{ createdAt: toDate(createdMs), startedAt: toDate(startedMs) },
+    ...{ createdAt: new Date(createdMs), startedAt: toDate(startedMs) },
     ...{ finishedAt: toDate(finishedMs), outcome: outcome || undefined, isBodyCut },
     result: result?.length ? new Content(result) : undefined,
     ...{ checkpoints: job[44] ?? 0, awaits: job[45] ?? "" },
   });
 }
 
-/** Look up a job by its ID, or by its tube and unique key. Older nodes have no history. */
+/** Look up a job by its ID, or by its tube and unique key. */
 export function lookUp<Data>(
   job: number | [tube: string, key: string],
   includesHistory: boolean,
 ): Request<JobInfo<Data> | undefined> {
   const fields = typeof job === "number" ? [22, job] : [38, ...job];
-  return {
-    kind: "read",
-    fields: (level) => (level < LEVEL ? fields : [...fields, includesHistory]),
-    parse: ([, found]) => (found ? toJobInfo(found) : undefined),
-  };
+  return read([...fields, includesHistory], ([, found]) => (found ? toJobInfo(found) : undefined));
 }
 
 /** Some items, and the position after which the next page starts, if there is one. */
 export type Page<Item, Position> = [items: Item[], after: Position | null];
 
-/** The number of fields of a search and of a policy at `MIN_LEVEL`. */
-const [OLDER_SEARCH_FIELDS, OLDER_POLICY_FIELDS] = [9, 22];
-
 export function find<Data>(search: Fields, after: number): Request<Page<JobInfo<Data>, number>> {
-  return {
-    kind: "read",
-    newFeature: search.slice(OLDER_SEARCH_FIELDS).some(Boolean) ? "outcome or newestFirst" : "",
-    fields: (level) => [37, level < LEVEL ? search.slice(0, OLDER_SEARCH_FIELDS) : search, after],
-    parse: ([, jobs, id, isLast]) => [jobs.map(toJobInfo), isLast ? null : id],
-  };
+  return read([37, search, after], ([, jobs, id, isLast]) => [
+    jobs.map(toJobInfo),
+    isLast ? null : id,
+  ]);
 }
 
-/** The end of a job. The body is its result, and is empty unless the tube retains results. */
+/** The end of a job. The body is its result, and is empty unless the job has returned a value. */
 export interface JobResult extends Content {
   id: number;
   tube: string;
@@ -579,28 +582,51 @@ export interface JobResult extends Content {
   failures: number;
   /** The last error of a dead job, or the reason why a result is gone. */
   error: string;
+  /** Whether the job is done, but its result is missing. Reading it then throws `ResultGone`. */
+  resultGone: boolean;
 }
 
-const NOT_STORED = "its handler returned nothing or too much, or its tube's policy has no retainMs";
+/** The cause of a missing result if the job has ended below `RESULTS_LEVEL`. */
+const NOT_STORED =
+  "no result was stored: either the handler returned nothing, or the tube has no retainMs; " +
+  "upgrade all nodes to 0.9.0, which keeps results by default";
+
+function toJobResult(end: Omit<JobResult, keyof Content>, body: Buffer): JobResult {
+  const { id, outcome, error } = end;
+  const cause = outcome === "done" ? "its handler returned nothing" : `its outcome is "${outcome}"`;
+  const result = Object.assign(new Content(body, `job ${id} has no result: ${cause}`), end);
+  if (!end.resultGone) return result;
+  // The getter is not enumerable, so that the outcome can still be logged or copied.
+  return Object.defineProperty(result, "body", {
+    enumerable: false,
+    get() {
+      throw new errors.ResultGone(`job ${id} is done, but ${error}`);
+    },
+  });
+}
 
 export function wait(id: number, timeoutMs: number): Request<JobResult | "pending" | "unknown"> {
-  const parse = ([, outcome, tube, failures, result, error]: Fields) => {
+  const parse = ([, outcome, tube, failures, result, cause]: Fields) => {
     if (outcome === "pending" || outcome === "unknown") return outcome;
-    const cause = outcome === "done" ? error || NOT_STORED : `its outcome is "${outcome}"`;
-    const content = new Content(result ?? EMPTY, `job ${id} has no result: ${cause}`);
-    return Object.assign(content, { id, tube, outcome, failures, error });
+    const resultGone = outcome === "done" && !result;
+    const error = resultGone ? cause || NOT_STORED : cause;
+    return toJobResult({ id, tube, outcome, failures, error, resultGone }, result ?? EMPTY);
   };
   return { kind: "wait", fields: () => [36, id, timeoutMs], parse };
 }
 
-/** Return some retained results of a parent's children. */
-export function childResults(parent: number, after: number): Request<Page<JobResult, number>> {
-  const toResult = ([id, tube, failures, _ageMs, body]: Fields): JobResult => {
-    const content = new Content(body, `job ${id} has no result: ${NOT_STORED}`);
-    return Object.assign(content, { id, tube, outcome: "done" as const, failures, error: "" });
-  };
+/** Return some results of a parent's children. With `requiresAll`, a gap is an error. */
+export function childResults(
+  parent: number,
+  after: number,
+  requiresAll: boolean,
+): Request<Page<JobResult, number>> {
+  const toResult = ([id, tube, failures, _ageMs, body]: Fields) =>
+    toJobResult({ id, tube, outcome: "done", failures, error: "", resultGone: false }, body);
+  const fields = [40, parent, after, requiresAll];
   return {
-    ...read([40, parent, after], ([, all, id, isLast]) => [all.map(toResult), isLast ? null : id]),
+    ...read(fields, ([, all, id, isLast]) => [all.map(toResult), isLast ? null : id]),
+    level: requiresAll ? RESULTS_LEVEL : MIN_LEVEL,
     toError([tag, results, , , error]) {
       if (tag !== 63 || results) return undefined;
       if (error) return new errors.ResultGone(error);
@@ -642,16 +668,13 @@ export function isLimited(policy: Fields): boolean {
   return maxAttempts === 1 || Boolean(rate || concurrency || groupConcurrency || isOrdered);
 }
 
-/** Set or remove a policy. An older node receives a rounded rate, unless that is too fast. */
 export function setPolicy(tube: string, to: Fields | null): Request<void> {
-  const [history, deadTtlMs, exactRate] = to?.slice(OLDER_POLICY_FIELDS) ?? [];
-  const isNew = history || deadTtlMs || (exactRate && exactRate < 0.001);
-  const older = to?.slice(0, OLDER_POLICY_FIELDS) ?? null;
+  const { 25: discardsResults } = to ?? [];
   return {
-    kind: "operation",
-    newFeature: isNew ? "history, deadTtlMs or a rate below 0.001" : "",
-    fields: (level) => [17, [[tube, level < LEVEL ? older : to]]],
-    parse: ignore,
+    ...operation([], ignore),
+    // A node rejects a policy with a field that it does not know, even if that is false.
+    fields: (level = LEVEL) => [17, [[tube, to && level < RESULTS_LEVEL ? to.slice(0, 25) : to]]],
+    level: discardsResults ? RESULTS_LEVEL : MIN_LEVEL,
   };
 }
 

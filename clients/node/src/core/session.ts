@@ -32,6 +32,8 @@ const MAX_PUT_BYTES = 2 << 20;
 const MAX_SUBSCRIPTIONS = 16;
 const MAX_WATCHED_TUBES = 256;
 
+const UPGRADE_NEEDED = "not all nodes support this operation yet; upgrade all nodes";
+
 export type Callback<T> = (result: T | RaftdError) => void;
 
 export interface Timeout {
@@ -154,8 +156,13 @@ export class Session {
     this.link = new Link(addresses, clock, random, {
       attached: (hello) => this.#attached(hello),
       replied: (id, reply) => this.#replied(id, reply),
-      loginRefused: (error) => this.#loginRefused(error),
+      helloRefused: (error) => this.#helloRefused(error),
     });
+  }
+
+  /** The feature level of the node, or of the last one. */
+  get level(): number {
+    return this.#hello?.level ?? protocol.MIN_LEVEL;
   }
 
   get isAttached(): boolean {
@@ -250,9 +257,14 @@ export class Session {
   #write(lane: Lane, id: number, sent: Sent): void {
     const [oldestId = id] = lane.sent.keys();
     const hello = this.#hello as NodeHello;
+    if ((sent.request.level ?? 0) > hello.level) {
+      lane.sent.delete(id); // a cluster with this node cannot have applied it
+      for (const call of sent.calls) reject(call, new Refused(UPGRADE_NEEDED));
+      return;
+    }
     const body = protocol.encodeRequest(sent.request, id, oldestId, hello.level);
-    const error = !sent.isRepeat && findProblem(sent.request, body, hello);
-    if (error) {
+    if (!sent.isRepeat && body.length > hello.maxRequestBytes) {
+      const error = new TooLarge(`a request of ${body.length} bytes exceeds the cluster's limit`);
       for (const call of sent.calls) reject(call, error);
       return;
     }
@@ -365,7 +377,7 @@ export class Session {
     for (const listener of this.listeners) listener.attached(isResumed);
   }
 
-  #loginRefused(error: RaftdError): void {
+  #helloRefused(error: RaftdError): void {
     for (const lane of Object.values(this.#lanes)) {
       for (const call of Object.values(lane.queues).flat()) {
         if (call.timeout) reject(call, error);
@@ -434,15 +446,6 @@ export function takeJob(sessions: Session[], willSend: boolean): (() => void) | 
     }
   }
   return undefined;
-}
-
-/** Return the error for a request that the node would not answer, or not understand. */
-function findProblem({ newFeature }: Request, body: Buffer, node: NodeHello): Refused | undefined {
-  if (body.length > node.maxRequestBytes) {
-    return new TooLarge(`a request of ${body.length} bytes exceeds the cluster's limit`);
-  }
-  if (!newFeature || node.level >= protocol.LEVEL) return undefined;
-  return new Refused(`${newFeature} requires raftd 0.8.0; upgrade all nodes`);
 }
 
 function isPut({ request }: { request: Request }): boolean {

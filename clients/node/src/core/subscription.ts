@@ -15,6 +15,10 @@ import type { Change, Delivery, Push, Request } from "./protocol.js";
 import * as protocol from "./protocol.js";
 import type { Callback, Session, SessionListener } from "./session.js";
 
+/** The time that a handler has to end after its signal, before it loses its slot. */
+export const ABORT_TIMEOUT_MS = 5000;
+/** The time after a time limit at which the cluster ends an attempt that the worker has not. */
+const STOP_MS = ABORT_TIMEOUT_MS + 1000;
 const TOUCHES_PER_TTR = 3;
 /** The part of its time to run that a job can go without a touch before the worker warns. */
 const WARNING_FRACTION = 0.5;
@@ -224,10 +228,11 @@ export class Subscription implements SessionListener {
   }
 
   tick(): void {
-    // The cluster enforces time limits too, but its notice needs a connection.
+    // The job stays reserved, so that its retry does not start beside the handler.
     for (const job of this.#running) {
       const elapsedMs = this.session.clock.now - (job.startedAt as number);
-      if (job.timeLimitMs && elapsedMs >= job.timeLimitMs) this.#lose(job, "timeLimit");
+      const isOverdue = job.timeLimitMs && elapsedMs >= job.timeLimitMs;
+      if (isOverdue && this.isHeld(job)) this.consumer.abort(job, "timeLimit");
     }
     if (this.session.isAttached) for (const job of this.#held.values()) this.#sendProgress(job);
     if (this.#adaptive && this.#stream) this.#adapt(this.#adaptive, this.#stream);
@@ -260,7 +265,9 @@ export class Subscription implements SessionListener {
     const job = this.#waiting.find((job) => this.#canStart(job));
     // The start of a time limit must be sent before the handler is called.
     if (!job || (job.timeLimitMs && !willSend)) return undefined;
-    if (job.timeLimitMs) this.#change(protocol.startTimeLimit, [job]);
+    if (job.timeLimitMs) {
+      this.#change((jobs) => protocol.startTimeLimit(jobs, STOP_MS, this.session.level), [job]);
+    }
     this.#waiting.splice(this.#waiting.indexOf(job), 1);
     this.#running.add(job);
     job.startedAt = this.session.clock.now;

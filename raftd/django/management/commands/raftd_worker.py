@@ -12,13 +12,13 @@ from django.db import connections
 from django.utils.log import RequireDebugTrue
 from msgspec.structs import replace
 
-from raftd.client.credentials import parse_credentials
-from raftd.client.tls import parse_tls_files
-from raftd.client.url import parse_addresses, replace_default_hosts, url_or_default
 from raftd.common.diagnostics import handle_errors
+from raftd.common.errors import ConfigError
 from raftd.django.api import signals, task_backends
 from raftd.django.backend import RaftdBackend
-from raftd.errors import ConfigError
+from raftd.protocol.connection.credentials import parse_credentials
+from raftd.protocol.connection.tls import parse_tls_files
+from raftd.protocol.connection.url import parse_addresses, replace_default_hosts, url_or_default
 from raftd.work.startup.flags import worker_flags
 from raftd.work.startup.launch import launch, make_options
 from raftd.work.tracebacks import sanitize_traceback
@@ -32,18 +32,9 @@ def _parser(**flags: object) -> None:
     """Declare the options, so that click converts and checks their values as for `raftd work`."""
 
 
-def _find_destination(option: click.Option) -> str:
-    """Return the key of an option in the arguments of `handle`.
-
-    `call_command` accepts this key and one name of the option as keywords. The key of a renamed
-    option is therefore its former name.
-    """
-    *_, name = (name for name in option.opts if name.startswith("--"))
-    return name.removeprefix("--").replace("-", "_")
-
-
+#: The options by their keys in the arguments of `handle`, which `call_command` also accepts.
 _WORK_OPTIONS = {
-    _find_destination(option): option
+    option.opts[0].removeprefix("--").replace("-", "_"): option
     for option in _parser.params
     if isinstance(option, click.Option)
 }

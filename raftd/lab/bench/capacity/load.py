@@ -14,7 +14,7 @@ from contextlib import closing
 from queue import SimpleQueue
 from random import Random
 
-from raftd.errors import LoadError
+from raftd.common.errors import LoadError
 from raftd.lab.bench.loaders.connection import unexpected_reply
 from raftd.lab.bench.loaders.nats import NatsConnection
 

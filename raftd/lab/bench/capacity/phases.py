@@ -16,8 +16,8 @@ from rich.console import Console
 from rich.table import Table
 
 from raftd.client import Client
-from raftd.client.admin_connection import AdminConnection
-from raftd.errors import LoadError, LocalError
+from raftd.common.errors import LoadError, LocalError
+from raftd.common.limits import MIN_FREE_DISK_BYTES, MIN_STORED_BODY_BYTES, SNAPSHOT_LOG_BYTES
 from raftd.lab.bench.capacity.load import TIMEOUT_S, Address, Backlog
 from raftd.lab.bench.capacity.usage import (
     PeakUsage,
@@ -31,10 +31,16 @@ from raftd.lab.bench.capacity.usage import (
 from raftd.lab.bench.servers.base import NotInstalled
 from raftd.lab.bench.servers.nats import NatsServer
 from raftd.lab.bench.servers.processes import ProcessGroup, written_bytes
-from raftd.limits import MIN_FREE_DISK_BYTES, MIN_STORED_BODY_BYTES, SNAPSHOT_LOG_BYTES
-from raftd.schema.levels import FEATURE_LEVEL
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.schema.levels import FEATURE_LEVEL
+from raftd.protocol.wire.client import (
+    Request,
+    SnapshotFailures,
+    SnapshotsRequest,
+    Status,
+    StatusRequest,
+)
 from raftd.testing.local_cluster import LocalCluster, wait_for
-from raftd.wire.client import Request, SnapshotFailures, SnapshotsRequest, Status, StatusRequest
 
 _Reply = TypeVar("_Reply")
 

@@ -13,10 +13,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
 
-from raftd.client.admin_connection import AdminConnection
-from raftd.client.tls import TlsFiles
 from raftd.lab.bench.capacity.load import TIMEOUT_S, Address
-from raftd.wire.client import PingRequest
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.connection.tls import TlsFiles
+from raftd.protocol.wire.client import PingRequest
 
 _PING_INTERVAL_S = 0.001
 _SAMPLE_INTERVAL_S = 0.05

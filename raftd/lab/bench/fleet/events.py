@@ -19,10 +19,10 @@ from rich.table import Table
 from raftd.client.blocking import Client
 from raftd.common.addresses import format_address
 from raftd.common.console_width import ensure_width
-from raftd.errors import LocalError, RaftdError
+from raftd.common.errors import LocalError, RaftdError
+from raftd.common.system.processes import adjust_descriptor_limit
 from raftd.lab.bench.fleet.workers import TUBE, Fleet
 from raftd.lab.bench.servers.production import ProductionServer
-from raftd.system.processes import adjust_descriptor_limit
 from raftd.testing.local_cluster import wait_for
 
 #: Seconds in which the workers must return, and the nodes must start.

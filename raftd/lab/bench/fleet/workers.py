@@ -20,13 +20,13 @@ from typing import Self
 
 from raftd.client.core.connection import Link
 from raftd.client.retry import Retry
-from raftd.client.url import HostPort
-from raftd.errors import RaftdError
-from raftd.limits import SESSION_TOKEN_BYTES
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.schema.levels import FEATURE_LEVEL
-from raftd.wire import client as w
+from raftd.common.errors import RaftdError
+from raftd.common.limits import SESSION_TOKEN_BYTES
+from raftd.protocol.connection.url import HostPort
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.schema.levels import FEATURE_LEVEL
+from raftd.protocol.wire import client as w
 
 TUBE = "bench-fleet"
 #: Seconds between two checks of the workers' timers.

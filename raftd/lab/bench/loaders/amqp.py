@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import struct
 
-from raftd.client.tls import TlsFiles
-from raftd.errors import LoadError
+from raftd.common.errors import LoadError
 from raftd.lab.bench.loaders.connection import LoadConnection, unexpected_reply
+from raftd.protocol.connection.tls import TlsFiles
 
 _METHOD, _HEADER, _BODY, _HEARTBEAT, _END = 1, 2, 3, 8, b"\xce"
 _CHANNEL = 1

@@ -6,7 +6,7 @@ import resource
 import socket
 from typing import Self
 
-from raftd.errors import LocalError
+from raftd.common.errors import LocalError
 from raftd.lab.bench.loaders.beanstalkd import BeanstalkdConnection
 from raftd.lab.bench.servers.base import Server
 

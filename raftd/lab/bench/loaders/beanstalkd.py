@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
-from raftd.client.tls import TlsFiles
 from raftd.lab.bench.loaders.connection import LoadConnection, unexpected_reply
+from raftd.protocol.connection.tls import TlsFiles
 
 
 class BeanstalkdConnection(LoadConnection):

@@ -5,9 +5,9 @@ from __future__ import annotations
 import socket
 from abc import ABC, abstractmethod
 
-from raftd.client.tls import TlsFiles
-from raftd.errors import LoadError
+from raftd.common.errors import LoadError
 from raftd.lab.bench.loaders.tls import TlsSocket
+from raftd.protocol.connection.tls import TlsFiles
 
 #: Seconds to wait for a reply before failing the measurement.
 REPLY_TIMEOUT_S = 10.0

@@ -28,8 +28,7 @@ from typing import Literal
 
 import msgspec
 
-from raftd.client.tls import TlsFiles
-from raftd.errors import LoadError
+from raftd.common.errors import LoadError
 from raftd.lab.bench.loaders.amqp import AmqpConnection
 from raftd.lab.bench.loaders.beanstalkd import BeanstalkdConnection
 from raftd.lab.bench.loaders.connection import REPLY_TIMEOUT_S, LoadConnection
@@ -38,6 +37,7 @@ from raftd.lab.bench.loaders.nats import NatsConnection
 from raftd.lab.bench.loaders.postgresql import PostgresqlConnection
 from raftd.lab.bench.loaders.raftd import RaftdConnection
 from raftd.lab.bench.loaders.redis import RedisConnection, RedisWaitConnection
+from raftd.protocol.connection.tls import TlsFiles
 
 _NS = 1_000_000_000
 #: Unit of the recorded latencies.

@@ -7,9 +7,9 @@ from collections import deque
 
 import msgspec
 
-from raftd.client.tls import TlsFiles
 from raftd.common.addresses import format_address
 from raftd.lab.bench.loaders.connection import LoadConnection, unexpected_reply
+from raftd.protocol.connection.tls import TlsFiles
 
 _CONTENT_LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
 _RESERVE_TIMEOUT_S = 30

@@ -11,8 +11,8 @@ import json
 from collections.abc import Iterable
 from typing import Any
 
-from raftd.client.tls import TlsFiles
 from raftd.lab.bench.loaders.connection import LoadConnection, unexpected_reply
+from raftd.protocol.connection.tls import TlsFiles
 
 #: Subscription IDs.
 _PUT, _MESSAGE, _ACK, _REPLY = b"1", b"2", b"3", b"4"

@@ -10,9 +10,9 @@ from __future__ import annotations
 import struct
 from collections import deque
 
-from raftd.client.tls import TlsFiles
-from raftd.errors import LoadError
+from raftd.common.errors import LoadError
 from raftd.lab.bench.loaders.connection import LoadConnection, unexpected_reply
+from raftd.protocol.connection.tls import TlsFiles
 
 USER = "bench"
 _PROTOCOL_VERSION = 3 << 16

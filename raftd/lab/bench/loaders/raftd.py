@@ -5,14 +5,14 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
-from raftd.client.tls import TlsFiles
-from raftd.errors import LoadError
+from raftd.common.errors import LoadError
+from raftd.common.limits import MAX_JOBS_PER_OPERATION, SESSION_TOKEN_BYTES
 from raftd.lab.bench.loaders.connection import LoadConnection, unexpected_reply
-from raftd.limits import MAX_JOBS_PER_OPERATION, SESSION_TOKEN_BYTES
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.wire import client as w
-from raftd.wire.frames import FrameDecoder
+from raftd.protocol.connection.tls import TlsFiles
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.wire import client as w
+from raftd.protocol.wire.frames import FrameDecoder
 
 _TTR_MS = 3_600_000
 #: Number of jobs in a batch.

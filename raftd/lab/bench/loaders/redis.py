@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections import deque
 from typing import Literal
 
-from raftd.client.tls import TlsFiles
 from raftd.lab.bench.loaders.connection import LoadConnection, unexpected_reply
+from raftd.protocol.connection.tls import TlsFiles
 
 _Step = Literal["put", "reserve", "delete"]
 

@@ -6,7 +6,7 @@ import socket
 import ssl
 from functools import cache
 
-from raftd.client.tls import TlsFiles
+from raftd.protocol.connection.tls import TlsFiles
 
 #: Maximum size of the data in a TLS record.
 _RECORD_BYTES = 16 << 10

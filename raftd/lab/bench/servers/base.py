@@ -13,12 +13,12 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Self, TypeVar
 
-from raftd.client.tls import TlsFiles
-from raftd.errors import LoadError, LocalError
+from raftd.common.errors import LoadError, LocalError
 from raftd.lab.bench.loaders.generator import CONNECTIONS, Protocol
 from raftd.lab.bench.rounds import ProcessCounts
 from raftd.lab.bench.servers.processes import ProcessGroup, written_bytes
 from raftd.lab.secure_cluster import create_certificates
+from raftd.protocol.connection.tls import TlsFiles
 from raftd.testing.local_cluster import wait_for
 
 HOST = "127.0.0.1"

@@ -5,17 +5,16 @@ from __future__ import annotations
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from raftd.client.admin_connection import AdminConnection
 from raftd.client.blocking import Client
-from raftd.client.credentials import CredentialFiles
 from raftd.lab.bench.loaders.beanstalkd import BeanstalkdConnection
 from raftd.lab.bench.loaders.generator import Protocol
 from raftd.lab.bench.servers.raftd import RaftdServer
 from raftd.lab.secure_cluster import CLIENT_USER, SecureCluster
-from raftd.schema import users
-from raftd.schema.replies import AccessChanged
-from raftd.testing.local_cluster import wait_for
-from raftd.wire.client import ChangeAccessRequest
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.connection.credentials import CredentialFiles
+from raftd.protocol.schema import users
+from raftd.protocol.schema.replies import AccessChanged
+from raftd.protocol.wire.client import ChangeAccessRequest
 
 NAME = "raftd in production, 3 nodes"
 _TIMEOUT_S = 5.0
@@ -43,14 +42,10 @@ class ProductionServer(RaftdServer):
     def _start(self, directory: Path, stack: ExitStack) -> None:
         super()._start(directory, stack)
         self.name = NAME
-        # The request is rejected until the nodes have agreed on a feature level.
-        wait_for(self._add_user, description="the first user")
-
-    def _add_user(self) -> bool:
         address = self._find_addresses("client")[0]
         with AdminConnection(address, _TIMEOUT_S, self.tls, CredentialFiles()) as connection:
             answer = connection.send_request(ChangeAccessRequest(1, _CHANGES))
-        return isinstance(answer.reply, AccessChanged)
+        assert isinstance(answer.reply, AccessChanged), answer.reply
 
     def prepare(self, tube: str) -> None:
         super().prepare(tube)

@@ -21,7 +21,7 @@ from collections import deque
 from contextlib import suppress
 from threading import Thread
 
-from raftd.errors import LocalError
+from raftd.common.errors import LocalError
 
 #: The numbers of the system calls seccomp, fsync and fdatasync.
 _SYSTEM_CALLS = {"x86_64": (317, 74, 75), "aarch64": (277, 82, 83)}

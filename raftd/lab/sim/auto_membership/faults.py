@@ -13,8 +13,8 @@ from raftd.lab.sim.environment.disk import Disk
 from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.environment.scheduler import US_PER_MS
 from raftd.lab.sim.plan import Event
-from raftd.node.auto_membership.join_requests import Lookup
-from raftd.wire.join import Admitted, JoinReply, JoinRequest
+from raftd.protocol.wire.join import Admitted, JoinReply, JoinRequest
+from raftd.server.node.auto_membership.join_requests import Lookup
 
 #: Time for which a node must be connected until its peers have stored its position.
 _WITNESS_MS = 1_200

@@ -1,4 +1,4 @@
-"""A machine in a slot. Like `raftd/daemon/process.py`, it runs a newcomer and then a node."""
+"""A machine in a slot. Like `daemon/process.py`, it runs a newcomer and then a node."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from raftd.common.note import Note
 from raftd.lab.sim.environment.disk import Disk, Interrupted
 from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.environment.scheduler import US_PER_MS, Scheduler
-from raftd.node.auto_membership.id_assignment import (
+from raftd.protocol.wire.join import Admitted, Declined, JoinReply, JoinRequest
+from raftd.server.node.auto_membership.id_assignment import (
     POLL_S,
     OnReply,
     SlotManager,
     supersedes_predecessors,
 )
-from raftd.node.auto_membership.join_requests import Lookup, SlotConfig
-from raftd.node.auto_membership.newcomer import RETRY_S, Newcomer
-from raftd.node.auto_membership.scale_down import ScaleDown
-from raftd.storage.slot_directories import SlotDirectories
-from raftd.storage.vote import Identity
-from raftd.wire.join import Admitted, Declined, JoinReply, JoinRequest
+from raftd.server.node.auto_membership.join_requests import Lookup, SlotConfig
+from raftd.server.node.auto_membership.newcomer import RETRY_S, Newcomer
+from raftd.server.node.auto_membership.scale_down import ScaleDown
+from raftd.server.storage.slot_directories import SlotDirectories
+from raftd.server.storage.vote import Identity
 
 _LOOKUP_US = 1_000
 #: Time after which a supervisor restarts a process that has exited.

@@ -8,8 +8,8 @@ from random import Random
 import msgspec
 
 from raftd.common.addresses import SLOTS
-from raftd.errors import Retired
-from raftd.jobs.work_budget import COSTS
+from raftd.common.errors import Retired
+from raftd.common.limits import MAX_JOB_BYTES, Limits
 from raftd.lab.sim.auto_membership.checks import SlotChecks
 from raftd.lab.sim.auto_membership.machine import Machine
 from raftd.lab.sim.checks import Violation
@@ -19,17 +19,17 @@ from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.environment.scheduler import US_PER_MS
 from raftd.lab.sim.plan import SimOptions
 from raftd.lab.sim.traced import RunTotals, TracedWorld
-from raftd.limits import MAX_JOB_BYTES, Limits
-from raftd.node.auto_membership.join_requests import Lookup, SlotConfig
-from raftd.node.config import NodeConfig
-from raftd.node.peers.dialling import find_peers_to_dial
+from raftd.protocol.schema.commands import Put, Settings
+from raftd.protocol.schema.replies import Inserted
+from raftd.protocol.wire.join import Declined, JoinReply, JoinRequest
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.raft.quorum import has_majority
-from raftd.schema.commands import Put, Settings
-from raftd.schema.replies import Inserted
-from raftd.storage.slot_directories import mark_removed
-from raftd.storage.vote import Identity
-from raftd.wire.join import Declined, JoinReply, JoinRequest
+from raftd.server.jobs.work_budget import COSTS
+from raftd.server.node.auto_membership.join_requests import Lookup, SlotConfig
+from raftd.server.node.config import NodeConfig
+from raftd.server.node.peers.dialling import find_peers_to_dial
+from raftd.server.storage.slot_directories import mark_removed
+from raftd.server.storage.vote import Identity
 
 _WALL_S = 1_700_000_000.0
 _REMOVE_AFTER_MS = 2_400

@@ -7,22 +7,26 @@ expensive, so they run less often.
 Read `records.py`, `by_index.py` and `steps.py` first. `leaders.py`, `logs.py`, `durability.py` and
 `log_time.py` check consensus, and `states.py`, `compare.py`, `bodies.py`, `waits.py`,
 `workers/`, `comparison.py` and `access.py` check the queue. `final/` and
-`history.py` run at the end.
+`recorded_calls.py` run at the end.
 
 The invariants are checked in these modules, and in those that they call:
 
 - `__init__.py`: I1-I14, I20-I22, I34-I37, I42, I52, I53, I61-I63, I65
-- `history.py`: I13, I14, I16, I46, I47, I57
+- `recorded_calls.py`: I13, I14, I16, I46, I47, I57
 - `final/convergence.py`: I15, and recovery from faults
-- `compare.py`: I17-I19, I21-I33, I45, I48-I51, I71, I72, I75
+- `compare.py`: I17-I19, I21-I33, I45, I48-I51, I71, I72, I75, I76
 - `raftd/lab/sim/auto_membership/`: I38-I41
 - `bodies.py`: I43, I44, I54, I60
 - `final/damaged_jobs.py`: I54, I55, I59
 - `final/full_disks.py`: I56
 - `final/altered_state.py`: I58
+- `final/keys.py`: I78, I82
 - `final/turns.py`: I53, I64
+- `final/rates.py`: I79, I80
+- `final/declarations.py`: I81
 - `waits.py`: I46
 - `workers/checkpoints.py`: I73, I74
+- `workers/stop_time.py`: I77
 - `raftd/lab/sim/lasting/`: I66-I70
 """
 

@@ -6,13 +6,13 @@ from typing import Any
 
 import msgspec
 
-from raftd.jobs.auth.users import User
-from raftd.jobs.machine import Effects, StateMachine
 from raftd.lab.sim.checks.records import RunRecord, require
 from raftd.lab.sim.clients.users import CERTIFIED_OPERATOR
 from raftd.lab.sim.model.auth.users import NOT_AUTHORIZED, OVER_QUOTA
 from raftd.lab.sim.model.sessions import REQUEST_REPLY
-from raftd.schema.users import Grant, Right
+from raftd.protocol.schema.users import Grant, Right
+from raftd.server.jobs.auth.users import User
+from raftd.server.jobs.machine import Effects, StateMachine
 
 _OPERATE = Grant(Right.OPERATE, "*")
 _OPERATE_DENIED = Grant(Right.OPERATE, "*", is_denied=True)

@@ -9,23 +9,22 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import force_setattr
 
-from raftd.jobs.machine import StateMachine
-from raftd.jobs.model.job import Job, StoredBody
-from raftd.jobs.state import AddressedReply
 from raftd.lab.sim.checks.records import RunRecord, require
 from raftd.lab.sim.environment.disk import MemoryFileSystem
 from raftd.lab.sim.environment.process import Process
-from raftd.node.bodies.file_rewrite import find_stored_jobs
-from raftd.node.bodies.held_replies import find_jobs_without_body
-from raftd.node.bodies.reader import OnBody
-from raftd.node.gateway.ordered_channel import OrderedChannel
+from raftd.protocol.schema.commands import SetAside
+from raftd.protocol.schema.replies import Reply
 from raftd.raft.messages import Snapshot
-from raftd.schema.commands import SetAside
-from raftd.schema.replies import Reply
-from raftd.storage.bodies import BodyFile, body_path
-from raftd.storage.inspect import find_snapshots
-from raftd.storage.snapshots import Meta
-from raftd.wire.peer import FileCheckRequest
+from raftd.server.jobs.machine import StateMachine
+from raftd.server.jobs.model.job import Job, StoredBody
+from raftd.server.jobs.state import AddressedReply
+from raftd.server.node.bodies.file_rewrite import find_stored_jobs
+from raftd.server.node.bodies.held_replies import find_jobs_without_body
+from raftd.server.node.bodies.reader import OnBody
+from raftd.server.node.gateway.ordered_channel import OrderedChannel
+from raftd.server.storage.bodies import BodyFile, body_path
+from raftd.server.storage.inspect import find_snapshots
+from raftd.server.storage.snapshots import Meta
 
 
 def watch_moves(run: RunRecord, machine: StateMachine) -> None:
@@ -123,7 +122,7 @@ def watch_bodies(run: RunRecord, process: Process) -> None:
 def _check_leader_has_copies(run: RunRecord, process: Process, numbers: list[int]) -> None:
     """Check that the leader has an intact copy of each job in the files that a node gives up."""
     leader = next((p for p in run.processes if p.node_id == process.node.raft.leader), None)
-    if leader is None or leader.node.config.level < FileCheckRequest.since or run.is_check_outdated:
+    if leader is None or run.is_check_outdated:
         return
     for number in numbers:
         for job, body in find_stored_jobs(process.node.machine, number):
@@ -139,7 +138,7 @@ def _check_leader_has_copies(run: RunRecord, process: Process, numbers: list[int
 
 
 def _record_withheld_jobs(run: RunRecord, process: Process) -> None:
-    """Record the replies that the node changes, which the history check cannot see in the log."""
+    """Record the replies that the node changes, which the check of calls cannot see in the log."""
     gateway, last_tokens = process.node.gateway, {}
     submit_own, open_session = gateway.submit_own, gateway.open_session
 

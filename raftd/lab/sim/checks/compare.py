@@ -10,22 +10,22 @@ from typing import Any
 
 import msgspec
 
-from raftd.jobs.machine import StateMachine
-from raftd.jobs.model.job import Job, JobState
-from raftd.jobs.model.session import ConnectionSession
-from raftd.jobs.model.tube import Tube
-from raftd.jobs.tracking.job_details import AttemptState
-from raftd.jobs.workflows.journals import Journal
-from raftd.jobs.workflows.turns import find_next
 from raftd.lab.sim.model import budgets, dependencies, groups, policies
 from raftd.lab.sim.model.queue import Model
 from raftd.lab.sim.model.sessions import unfinished
-from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL
+from raftd.protocol.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL
+from raftd.server.jobs.machine import StateMachine
+from raftd.server.jobs.model.job import Job, JobState
+from raftd.server.jobs.model.session import ConnectionSession
+from raftd.server.jobs.model.tube import Tube
+from raftd.server.jobs.tracking.job_details import AttemptState
+from raftd.server.jobs.workflows.journals import Journal
+from raftd.server.jobs.workflows.turns import find_next
 
 _STATES = ("ready", "delayed", "reserved", "buried")
 _JOB_COUNTERS = ("reserves", "timeouts", "releases", "buries", "kicks")
 _DETAILS = ("headers", "time_limit", "traceback", "failures")
-_ATTEMPT = ("started", "fails_at", "progress", "lacks room", "worker")
+_ATTEMPT = ("started", "fails_at", "stop time", "progress", "lacks room", "worker")
 _URGENT_PRI = 1024
 _WAIT_FIELDS = (
     "request_id",
@@ -69,6 +69,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             "attempts": machine.attempts(job),
             "user": machine.access.holders.get(job.id, ""),
             "details": msgspec.msgpack.encode(machine.tracking.find_details(job.id)),
+            "traits": machine.tracking.traits.get(job.id) or b"",
             "attempt": _describe_attempt(machine, job) if job.state is JobState.RESERVED else None,
             "group, parent, replacement": [
                 workflows.find_group_name(job.id),
@@ -99,6 +100,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             "policy": [tube.version, tube.bucket_full_us, tube.limited_until_ms or None, tube.base]
             if tube.policy is not None
             else None,
+            "declaration": (found := machine.policies.declarations.get(tube.name)) and found.digest,
             "put, deleted": [tube.total_jobs, tube.cmd_delete],
             "using, watching": [tube.using, tube.watching],
             "groups": _describe_groups(tube),
@@ -285,6 +287,9 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             for id, (tube, ending) in table.items()
             if ending != "evicted"
         },
+        "lost results of children": {
+            id: parent.result_loss for id, parent in workflows.parents.items() if parent.result_loss
+        },
     }
     return [jobs, tubes, sessions, gateways, global_values, clients]
 
@@ -331,7 +336,8 @@ def _describe_attempt(machine: StateMachine, job: Job) -> list[Any]:
     attempt = machine.tracking.attempts.get(job.id) or AttemptState(job.deadline_ms - job.ttr_ms)
     progress = None if attempt.progress is None else [attempt.progress, attempt.progress_text]
     lacks_room = job.id in machine.tracking.without_room
-    return [attempt.started_ms, attempt.limit_ms, progress, lacks_room, attempt.worker_name]
+    times_ms = attempt.started_ms, attempt.limit_ms, attempt.stop_ms
+    return [*times_ms, progress, lacks_room, attempt.worker_name]
 
 
 def _describe_journal(machine: StateMachine, job: Job) -> list[Any]:
@@ -361,6 +367,7 @@ def describe_model(model: Model) -> list[Description]:
             "attempts": policies.attempts(job),
             "user": job["user"] if job["state"] == "reserved" else "",
             "details": msgspec.msgpack.encode([job[name] for name in _DETAILS]),
+            "traits": job["traits"],
             "attempt": [job[name] for name in _ATTEMPT] if job["state"] == "reserved" else None,
             "group, parent, replacement": [job["group"], job["parent"], job["replacement"]],
             "former parent": job["former parent"],
@@ -439,7 +446,9 @@ def describe_model(model: Model) -> list[Description]:
             (name, schedule["version"]) for name, schedule in model.completed_schedules.items()
         ],
         "finished": {
-            id: job for id, job in model.finished.items() if job[6] or model.now_ms < job[3]
+            id: (*job[:6], parent, id in model.default_results)
+            for id, job in model.finished.items()
+            if (parent := job[6] or model.default_results.get(id, 0)) or model.now_ms < job[3]
         },
         "history": {
             id: msgspec.msgpack.encode(list(row.values())) for id, row in model.history.items()
@@ -459,7 +468,13 @@ def describe_model(model: Model) -> list[Description]:
             id: [parent["children"], *(dependencies.describe_children(model, id) or ())]
             for id, parent in model.parents.items()
         },
-        "endings": model.endings,
+        "endings": {
+            id: (tube, model.result_endings[id] if outcome == "done" else outcome)
+            for id, (tube, outcome) in model.endings.items()
+        },
+        "lost results of children": {
+            id: parent["loss"] for id, parent in model.parents.items() if "loss" in parent
+        },
     }
     clients = {
         number: {
@@ -512,6 +527,7 @@ def _describe_tube(model: Model, name: str) -> Description:
         "policy": [model.policies[name][field] for field in ("version", "next", "limited", "base")]
         if name in model.policies
         else None,
+        "declaration": (found := model.policies.get(name, {}).get("declaration")) and found[2],
         "groups": _describe_model_groups(model, name),
         "turn, yields": [model.turns.get(name, 0), *groups.find_yields(model, name).values()],
         "gives way, waits for": [model.gives_way.get(name, 0), model.waits_for.get(name, "")],

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from raftd.lab.sim.checks.records import RunRecord, require
 from raftd.lab.sim.environment.process import Process
-from raftd.node.peers.comparison.verdict import StateVerdict
-from raftd.storage.inspect import find_snapshots
-from raftd.storage.vote import VoteFile
+from raftd.server.node.peers.comparison.verdict import StateVerdict
+from raftd.server.storage.inspect import find_snapshots
+from raftd.server.storage.vote import VoteFile
 
 
 def watch_verdicts(run: RunRecord, process: Process) -> None:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from raftd.errors import CorruptionError
+from raftd.common.errors import CorruptionError
+from raftd.common.limits import Limits
 from raftd.lab.sim.checks.logs import entry_appended
 from raftd.lab.sim.checks.records import (
     NodeRecord,
@@ -13,7 +14,7 @@ from raftd.lab.sim.checks.records import (
     require,
 )
 from raftd.lab.sim.environment.process import Process
-from raftd.limits import Limits
+from raftd.protocol.wire.peer import FileCheckRequest, Forward, PeerMessage
 from raftd.raft.messages import (
     AppendEntriesReply,
     Entry,
@@ -21,11 +22,10 @@ from raftd.raft.messages import (
     RequestVoteReply,
 )
 from raftd.raft.ready import Persist
-from raftd.storage.consistency import recover_log
-from raftd.storage.log import SegmentedLog
-from raftd.storage.snapshots import find_newest
-from raftd.storage.vote import Identity, VoteFile
-from raftd.wire.peer import FileCheckRequest, Forward, PeerMessage
+from raftd.server.storage.consistency import recover_log
+from raftd.server.storage.log import SegmentedLog
+from raftd.server.storage.snapshots import find_newest
+from raftd.server.storage.vote import Identity, VoteFile
 
 #: Number of acknowledgements between disk checks, which are expensive.
 _DISK_CHECK_INTERVAL = 50

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from raftd.common.limits import TICK_MS
 from raftd.lab.sim.checks.records import (
     ProcessRecord,
     RunRecord,
@@ -11,7 +12,7 @@ from raftd.lab.sim.checks.records import (
     require,
 )
 from raftd.lab.sim.environment.process import Process
-from raftd.limits import TICK_MS
+from raftd.protocol.schema.levels import MIN_LEVEL
 from raftd.raft.messages import (
     AppendEntriesReply,
     Message,
@@ -84,7 +85,7 @@ def _check_reports(process: Process, record: ProcessRecord, leader_since_tick: i
     """Check that a leader that can append entries reports the nodes that do not reply (I62)."""
     raft, machine = process.node.raft, process.node.machine
     is_able = (
-        machine.rules.skips_unreachable_waiters
+        machine.level >= MIN_LEVEL
         and machine.applied_index == raft.log.last_index
         and not (raft.room.is_limited or raft.diverged_index or raft.leadership.transfer_target)
     )

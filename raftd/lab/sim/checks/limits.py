@@ -5,12 +5,11 @@ The check does not use the model, which shares the costs of the state machine.
 
 from __future__ import annotations
 
-from raftd.jobs.capacity import sizes
-from raftd.jobs.machine import StateMachine
+from raftd.common.limits import MAX_GROUP_LENGTH
 from raftd.lab.sim.checks.records import require
-from raftd.limits import MAX_GROUP_LENGTH
-from raftd.schema import commands as c
-from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL
+from raftd.protocol.schema import commands as c
+from raftd.server.jobs.capacity import sizes
+from raftd.server.jobs.machine import StateMachine
 
 #: The position of each pool, and the divisor of the limit that gives its largest share.
 _KEYS, _ERRORS, _RESULTS = (0, 4), (2, 4), (3, 2)
@@ -19,21 +18,18 @@ _KEYS, _ERRORS, _RESULTS = (0, 4), (2, 4), (3, 2)
 def check_memory(machine: StateMachine, stored_before_bytes: int, data: bytes) -> None:
     """Check the state after the entry `data` against the limit and its allowances (I52)."""
     space, limit_bytes = machine.space, machine.space.limit_bytes
-    if machine.level < ADMISSION_LEVEL or not limit_bytes:
+    if not limit_bytes:
         return
-    usage, is_old = machine.usage, machine.level < BUDGETS_LEVEL
+    usage = machine.usage
     if machine.next_due_ms() != machine.now_ms:
-        (_check_shared_budget if is_old else _check_budgets)(machine)
+        _check_budgets(machine)
     # No request can be rejected for the tubes of sessions, or the tube and group of a dead letter.
     connections = sum(len(gateway.sessions) for gateway in machine.gateways.values())
     dead_bytes = sizes.TUBE + sizes.GROUP + sizes.TUBE_GROUPS + MAX_GROUP_LENGTH
     exempt_bytes = (machine.watches + connections) * sizes.TUBE + machine.policies.dead * dead_bytes
     for journal in machine.workflows.journals.values():  # nor for the wait of a job
         exempt_bytes += sizes.JOURNAL + sizes.text_bytes(journal.awaits) if journal.awaits else 0
-    if is_old:  # nor for the empty result of a child, which is slightly larger than the child
-        exempt_bytes += machine.workflows.child_count * (sizes.PINNED_RESULT - sizes.JOB)
-    sixteenths = 4 + is_old + machine.rules.has_depths
-    max_bytes = space.memory_base_bytes + sixteenths * limit_bytes // 16 + exempt_bytes
+    max_bytes = space.memory_base_bytes + 5 * limit_bytes // 16 + exempt_bytes
     if usage.stored_bytes > max(max_bytes, stored_before_bytes):
         commands = getattr(c.decode_payload(data), "commands", ())
         require(
@@ -43,28 +39,17 @@ def check_memory(machine: StateMachine, stored_before_bytes: int, data: bytes) -
         )
 
 
-def _check_shared_budget(machine: StateMachine) -> None:
-    limit_bytes, queue_bytes = machine.space.limit_bytes, machine.usage.queue_bytes
-    kept_bytes = machine.kept.keys.size_bytes + machine.kept.results.size_bytes
-    fits = kept_bytes <= max(limit_bytes // 8, min(limit_bytes // 2, limit_bytes - queue_bytes))
-    require(fits, "I52", f"kept data uses {kept_bytes} bytes beside a queue of {queue_bytes} bytes")
-
-
 def _check_budgets(machine: StateMachine) -> None:
     """Check that kept data exceeds its smallest budgets only within the limits."""
-    space, usage, pools = machine.space, machine.usage, machine.kept.pools[:-1]
+    space, usage, pools = machine.space, machine.usage, machine.kept.pools[:4]
     limit_bytes = space.limit_bytes
     sizes_bytes = [pool.size_bytes + pool.tube_bytes for pool in pools]
     key_bytes, set_bytes, error_bytes, result_bytes = sizes_bytes
     max_bytes = space.memory_base_bytes + 5 * limit_bytes // 16
     shared_bytes = key_bytes + result_bytes
-    is_borrowed = (
-        machine.rules.borrows_memory
-        and max(key_bytes, result_bytes) <= limit_bytes // 2
-        and (
-            usage.job_bytes + sum(sizes_bytes) <= limit_bytes
-            or shared_bytes <= min(limit_bytes // 8, max_bytes - usage.stored_bytes - set_bytes)
-        )
+    is_borrowed = max(key_bytes, result_bytes) <= limit_bytes // 2 and (
+        usage.job_bytes + sum(sizes_bytes) <= limit_bytes
+        or shared_bytes <= min(limit_bytes // 8, max_bytes - usage.stored_bytes - set_bytes)
     )
     checked = [_ERRORS] if is_borrowed else [_KEYS, _ERRORS, _RESULTS]
     fits = (
@@ -77,6 +62,10 @@ def _check_budgets(machine: StateMachine) -> None:
     history_bytes = machine.kept.history.size_bytes + machine.kept.history.tube_bytes
     fits = history_bytes <= max(limit_bytes // 16, room_bytes - result_bytes)
     require(fits, "I71", f"history uses {history_bytes} bytes beside {sizes_bytes} and {usage}")
+    default_bytes = machine.kept.default_results.size_bytes
+    unused_bytes = max(0, max(limit_bytes // 16, room_bytes) - result_bytes)
+    fits = default_bytes <= min(unused_bytes, unused_bytes + limit_bytes // 16 - history_bytes)
+    require(fits, "I76", f"default results use {default_bytes} bytes beside {sizes_bytes}")
     if limit_bytes := space.disk_limit_bytes:
         sizes_bytes = [pool.size_bytes + pool.tube_bytes + pool.large_bytes for pool in pools]
         checked = [_KEYS, _ERRORS, _RESULTS]

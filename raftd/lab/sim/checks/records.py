@@ -13,8 +13,6 @@ from collections.abc import Collection
 from typing import NamedTuple
 from zlib import crc32
 
-from raftd.jobs.model.job import StoredBody
-from raftd.jobs.work_budget import Costs
 from raftd.lab.sim.checks.by_index import ByIndex
 from raftd.lab.sim.environment.disk import Disk
 from raftd.lab.sim.environment.process import Process
@@ -26,6 +24,8 @@ from raftd.raft.messages import (
     EntryKind,
 )
 from raftd.raft.ready import NO_BASE, Base
+from raftd.server.jobs.model.job import StoredBody
+from raftd.server.jobs.work_budget import Costs
 
 #: Maximum factor by which an election timeout can grow.
 _MAX_TIMEOUT_FACTOR = 8
@@ -187,7 +187,7 @@ class RunRecord:
         #: Whether a follower has requested a check of the leader's files, and whether a body has
         #: been damaged since then.
         self.has_checked_files = self.is_check_outdated = False
-        #: The reservations that a node has withheld from a client (`history.Withheld`).
+        #: The reservations that a node has withheld from a client (`recorded_calls.Withheld`).
         self.withheld: dict[tuple[int, int], bool] = {}
 
     def body_file_damaged(self, number: int) -> None:

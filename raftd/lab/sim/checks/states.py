@@ -8,11 +8,6 @@ from zlib import crc32
 
 import msgspec
 
-from raftd.jobs.capacity import sizes
-from raftd.jobs.capacity.sizes import text_bytes
-from raftd.jobs.containers.schedule_table import plan_bytes
-from raftd.jobs.machine import Effects, StateMachine
-from raftd.jobs.snapshot.read import load
 from raftd.lab.sim.checks.access import check_access
 from raftd.lab.sim.checks.bodies import check_copies_kept, encode_reply, watch_moves
 from raftd.lab.sim.checks.compare import Description, describe_machine, describe_model, difference
@@ -28,18 +23,14 @@ from raftd.lab.sim.checks.steps import check_step
 from raftd.lab.sim.checks.workers.checkpoints import CheckpointCheck
 from raftd.lab.sim.checks.workers.failures import watch_failures
 from raftd.lab.sim.checks.workers.silence import watch_silence
+from raftd.lab.sim.checks.workers.stop_time import watch_stop_times
 from raftd.lab.sim.environment.disk import Disk
 from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.model.queue import Model
 from raftd.lab.sim.model.sessions import PUSHED, REQUEST_REPLY
 from raftd.lab.sim.model.sizes import count_error_bytes
-from raftd.raft.messages import (
-    Configuration,
-    Snapshot,
-)
-from raftd.raft.ready import Base
-from raftd.schema import operations
-from raftd.schema.commands import (
+from raftd.protocol.schema import operations
+from raftd.protocol.schema.commands import (
     Batch,
     Payload,
     Put,
@@ -48,8 +39,18 @@ from raftd.schema.commands import (
     SessionRequest,
     decode_payload,
 )
-from raftd.storage.bodies import BodyFile
-from raftd.storage.snapshots import SnapshotReader
+from raftd.raft.messages import (
+    Configuration,
+    Snapshot,
+)
+from raftd.raft.ready import Base
+from raftd.server.jobs.capacity import sizes
+from raftd.server.jobs.capacity.sizes import text_bytes
+from raftd.server.jobs.containers.schedule_table import plan_bytes
+from raftd.server.jobs.machine import Effects, StateMachine
+from raftd.server.jobs.snapshot.read import load
+from raftd.server.storage.bodies import BodyFile
+from raftd.server.storage.snapshots import SnapshotReader
 
 #: An entry can overrun its budget by one operation, which costs at most this many commands and tube
 #: visits.
@@ -61,6 +62,7 @@ def watch_apply(run: RunRecord, process: Process) -> None:
     """Check the order, cost and replies of each entry that the process applies."""
     machine = process.node.machine
     watch_silence(machine)
+    watch_stop_times(machine)
     apply: Callable[[int, int, bytes], Effects] = machine.apply
     record = run.processes[process]
     watch_moves(run, machine)

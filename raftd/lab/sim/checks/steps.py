@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from raftd.jobs.work_budget import READ_UNITS
 from raftd.lab.sim.checks.durability import check_recovered_tail
 from raftd.lab.sim.checks.leaders import check_leader
 from raftd.lab.sim.checks.logs import commit_advanced, log_changed
@@ -12,6 +11,7 @@ from raftd.lab.sim.checks.records import (
     require,
 )
 from raftd.lab.sim.environment.process import Process
+from raftd.server.jobs.work_budget import READ_UNITS
 
 #: Maximum cost of a loop iteration: a multiple of the per-entry budget, plus slack (in budget
 #: units) for one read and one reply that overrun their budgets.

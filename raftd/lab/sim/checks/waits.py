@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from raftd.jobs.auth.grants import Tubes
 from raftd.lab.sim.checks.records import require
 from raftd.lab.sim.environment.process import Process
-from raftd.node.gateway.job_waits import find_outcome
-from raftd.schema.users import ALL_TUBES, Grant, Right
+from raftd.protocol.schema.users import ALL_TUBES, Grant, Right
+from raftd.server.jobs.auth.grants import Tubes
+from raftd.server.node.gateway.job_waits import find_outcome
 
 EVERY_TUBE = Tubes([Grant(Right.READ, ALL_TUBES)], Right.READ)
 

@@ -1,7 +1,7 @@
 """Waits and searches on the connection of a simulated session client.
 
-They can read all tubes. Each answer is recorded as a read, which `sim/checks/history.py` compares
-with the model (I46, I47).
+They can read all tubes. Each answer is recorded as a read, which `sim/checks/recorded_calls.py`
+compares with the model (I46, I47).
 """
 
 from __future__ import annotations
@@ -11,16 +11,14 @@ from typing import Any
 
 import msgspec
 
-from raftd.jobs.machine import StateMachine
-from raftd.jobs.tracking import search as searches
+from raftd.common.limits import MAX_FOUND_JOBS
 from raftd.lab.sim.checks import Checks
-from raftd.lab.sim.checks.history import RecordedCall
+from raftd.lab.sim.checks.recorded_calls import RecordedCall
 from raftd.lab.sim.checks.waits import EVERY_TUBE
 from raftd.lab.sim.environment.process import Process
-from raftd.limits import MAX_FOUND_JOBS
-from raftd.raft.admin_results import AdminOutcome
-from raftd.schema.levels import required_level
-from raftd.wire import client as w
+from raftd.protocol.wire import client as w
+from raftd.server.jobs.machine import StateMachine
+from raftd.server.jobs.tracking import search as searches
 
 
 class JobReads:
@@ -56,9 +54,6 @@ class JobReads:
 
     def wait(self, request: w.WaitRequest, send: Callable[[w.Answer], None]) -> None:
         node, sent_at = self._process.node, self._now_us()
-        if node.machine.level < required_level(request):
-            send(w.Answer(request.id, 0, w.Failed(AdminOutcome.INVALID, "not supported")))
-            return
 
         def done(found: Any, index: int) -> None:
             if request.value is None:

@@ -1,7 +1,7 @@
 """Simulated line protocol clients that use the production gateway.
 
 They send pipelined requests, disconnect at any time, and reconnect to other nodes.
-`sim/checks/history.py` checks their requests and replies.
+`sim/checks/recorded_calls.py` checks their requests and replies.
 """
 
 from __future__ import annotations
@@ -13,21 +13,20 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import replace
 
-from raftd.jobs import queries
-from raftd.jobs.machine import StateMachine
-from raftd.jobs.model.job import Job
-from raftd.jobs.work_budget import LONG_REPLY_UNITS
+from raftd.common.limits import MIN_STORED_BODY_BYTES
 from raftd.lab.sim.checks import Checks, Violation
-from raftd.lab.sim.checks.history import RecordedCall
+from raftd.lab.sim.checks.recorded_calls import RecordedCall
 from raftd.lab.sim.clients.users import Users
 from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.plan import SimOptions
-from raftd.limits import MIN_STORED_BODY_BYTES
-from raftd.node.gateway.ordered_channel import Done, OrderedChannel
-from raftd.schema import commands as c
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.schema.levels import OPERATIONS_LEVEL
+from raftd.protocol.schema import commands as c
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.server.jobs import queries
+from raftd.server.jobs.machine import StateMachine
+from raftd.server.jobs.model.job import Job
+from raftd.server.jobs.work_budget import LONG_REPLY_UNITS
+from raftd.server.node.gateway.ordered_channel import Done, OrderedChannel
 
 _DELAYS_MS = (1, 200, 1_000, 3_000)
 _TTRS_MS = (1, 1_500, 4_000, 60_000)
@@ -152,7 +151,7 @@ class SimClient:
         if connection is None or len(self.pending) >= self._pipeline:
             return
         users = self._world.users
-        if users is not None and not connection.is_logged_in and connection.has_level:
+        if users is not None and not connection.is_logged_in:
             connection.is_logged_in = True
             login = users.choose_login(self._number)
             self._submit(connection, c.LogIn(connection.session.number, login))
@@ -162,7 +161,7 @@ class SimClient:
             self._read(connection, self._choose_query(numbers))
         elif verb == "flood":
             connection.send_request(_flood)
-        elif verb == "reserve" and self.uses_operations and connection.has_level:
+        elif verb == "reserve" and self.uses_operations:
             self._submit(connection, c.Perform(connection.session.number, self._reserve(numbers)))
         elif verb == "put" and numbers[3] % 5 == 4:
             self._submit_bulk(connection, numbers)
@@ -176,7 +175,7 @@ class SimClient:
         """Log in as an operator, and change users, rights, quotas or credentials."""
         users, connection = self._world.users, self._connect(numbers[0])
         assert users is not None
-        if connection is not None and connection.has_level and len(self.pending) < self._pipeline:
+        if connection is not None and len(self.pending) < self._pipeline:
             session, changes = connection.session.number, users.choose_changes(numbers[1])
             self._submit(connection, c.LogIn(session, users.choose_operator_login()))
             self._submit(connection, c.ChangeAccess(session, changes, users.methods))
@@ -282,14 +281,9 @@ class SimClient:
                 put = c.PutBack(
                     session, self._choose_job(target), tube, detail % 3, 1_500, PUT_BACK_BODY
                 )
-                has_level = self._connection is not None and self._connection.has_level
-                has_details = has_level and variant % 3 == 0
-                if has_level and variant % 2:
-                    assert self._connection is not None
-                    has_parent = (
-                        self._connection.process.node.machine.rules.children_outlive_parents
-                    )
-                    put = replace(put, group="a", parent=max(0, put.id - 1) if has_parent else 0)
+                has_details = variant % 3 == 0
+                if variant % 2:
+                    put = replace(put, group="a", parent=max(0, put.id - 1))
                 return (
                     replace(put, headers=(("a", "b"),), time_limit_ms=700) if has_details else put
                 )
@@ -383,7 +377,7 @@ class SimClient:
         """Pipeline similar puts. Like the line listener, submit most of them as one command."""
         node, target, variant, detail = numbers
         delay_ms = _DELAYS_MS[detail % len(_DELAYS_MS)] if variant % 7 == 0 else 0
-        is_one_command = connection.has_level and node % 3
+        is_one_command = node % 3
         session, bodies, callbacks = connection.session.number, [], []
         for position in range(2 + target % 5):
             put = self._put(session, (node, target + position, variant, detail), delay_ms)
@@ -552,11 +546,6 @@ class _Connection:
         self.number = number  # unique within a run
         self.is_closed = False  # as seen by the process
         self.is_logged_in = False
-
-    @property
-    def has_level(self) -> bool:
-        """Whether the feature level supports all commands and operations."""
-        return self.process.node.machine.level >= OPERATIONS_LEVEL
 
     def send_request(self, request: Callable[[OrderedChannel], object]) -> None:
         """Deliver a request to the process."""

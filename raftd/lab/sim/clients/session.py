@@ -1,6 +1,6 @@
 """Simulated session clients, built on the Python client core.
 
-`sim/checks/history.py` checks the requests and replies on the wire. A client that loses its
+`sim/checks/recorded_calls.py` checks the requests and replies on the wire. A client that loses its
 connection, or whose node stops, connects to another node and resumes its session. A stalled client
 neither sends nor receives.
 """
@@ -18,9 +18,9 @@ import msgspec
 from raftd.client.core.core import Core
 from raftd.client.core.reservations import Reservation, Subscription
 from raftd.client.retry import Retry
-from raftd.jobs.machine import StateMachine
+from raftd.common.limits import HOST_TIMEOUT_S, MAX_PATIENCE_MS, MIN_STORED_BODY_BYTES
 from raftd.lab.sim.checks import Checks
-from raftd.lab.sim.checks.history import HandBack, RecordedCall
+from raftd.lab.sim.checks.recorded_calls import HandBack, RecordedCall
 from raftd.lab.sim.checks.records import require
 from raftd.lab.sim.clients import workflows
 from raftd.lab.sim.clients.job_reads import JobReads
@@ -31,26 +31,24 @@ from raftd.lab.sim.environment.scheduler import Scheduler
 from raftd.lab.sim.model.policies import EXAMPLES
 from raftd.lab.sim.model.sessions import PUT, REQUEST_REPLY, SESSION_REQUEST
 from raftd.lab.sim.plan import SimOptions
-from raftd.limits import HOST_TIMEOUT_S, MAX_PATIENCE_MS, MIN_STORED_BODY_BYTES
-from raftd.node.gateway.session_channel import SessionChannel
-from raftd.node.gateway.silence import SilenceTimer, to_limit_s
-from raftd.node.monitoring.members import describe_members
-from raftd.raft.admin_results import AdminOutcome
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.schema.levels import (
-    OPERATIONS_LEVEL,
-    RECORD_SWAP_LEVEL,
-    TRACKING_LEVEL,
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.schema.levels import (
+    MIN_LEVEL,
     downgrade,
     required_level,
 )
-from raftd.schema.policy import Policy, PolicyChange
-from raftd.schema.search import Search
-from raftd.schema.users import Login
-from raftd.schema.worker_ids import NO_WORKER
-from raftd.wire import client as w
-from raftd.wire.frames import FrameDecoder
+from raftd.protocol.schema.policy import Policy, PolicyChange, TaskDeclaration
+from raftd.protocol.schema.search import Search
+from raftd.protocol.schema.users import Login
+from raftd.protocol.schema.worker_ids import NO_WORKER
+from raftd.protocol.wire import client as w
+from raftd.protocol.wire.frames import FrameDecoder
+from raftd.raft.admin_results import AdminOutcome
+from raftd.server.jobs.machine import StateMachine
+from raftd.server.node.gateway.session_channel import SessionChannel
+from raftd.server.node.gateway.silence import SilenceTimer, to_limit_s
+from raftd.server.node.monitoring.members import describe_members
 
 _TICK_US = 50_000
 _TIMEOUT_S = 30.0
@@ -77,6 +75,7 @@ GENERATED_OPERATIONS: list[Any] = [
 _SAMPLE_VALUES = {int: 1_000, int | None: 1_000, float: 0.5, bool: True, str: "bad", bytes: b"done"}
 _HEADERS: tuple[operations.Headers, ...] = ((), (), (("Tenant", "One"),), (("a", "é"), ("b", "")))
 _TIME_LIMITS_MS = (0, 0, 0, 300, 2_500)
+_STOP_TIMES_MS = (1_200, 0)
 _SEARCHES = (
     Search(""),
     Search("", "dead"),
@@ -138,6 +137,7 @@ class SimSession:
         self._removing: set[str] = set()
         self._random = Random(f"session {number}")
         self.core = Core(list(addresses), f"session {number}", self._random, Retry())
+        self.core.stop_ms = _STOP_TIMES_MS[number % len(_STOP_TIMES_MS)]
         if self.has_stalls:
             self.core.silence_ms = _SILENCE_LIMITS_MS[number % len(_SILENCE_LIMITS_MS)]
         self._stalled_until_us = 0
@@ -162,7 +162,7 @@ class SimSession:
 
     @property
     def _level(self) -> int:
-        return self.process.node.machine.level if self.process is not None else 0
+        return self.process.node.level if self.process is not None else MIN_LEVEL
 
     def _is_supported(self, operation: operations.Operation) -> bool:
         """Return whether a listener would accept the operation at the current feature level."""
@@ -208,6 +208,8 @@ class SimSession:
                         else (),
                         only_existing=x % 13 == 0,
                         is_retry=x % 3 == 1,
+                        is_key_chosen=y % 2 == 0,
+                        traits=self._choose_traits(x + y, 1 if unique else len(new)),
                         **self._choose_details(x, y),
                     )
                 )
@@ -255,8 +257,7 @@ class SimSession:
             case "put value" if y % 3 == 0:
                 self._request(workflows.choose_task(Random(x), tube, self._make_body(x)))
             case "put value":
-                can_replace = self._jobs and self._level >= RECORD_SWAP_LEVEL
-                old_id = self._choose_job(z % 3) if can_replace else 0
+                old_id = self._choose_job(z % 3) if self._jobs else 0
                 self._request(workflows.choose_record(Random(x), self._make_body(x), old_id))
             case "wait for value":
                 after = self._choose_job(x) if self._jobs and y % 2 else 0
@@ -278,6 +279,7 @@ class SimSession:
                 self._request(operations.Pause(tube, (0, 500)[y % 2]))
             case "policy":
                 policy = POLICIES[y % len(POLICIES)]
+                declaration = TaskDeclaration(policy, (), str(x), "") if policy and x % 2 else None
                 version = (x % 9) * 2 if z % 3 == 0 else None
                 self._request(
                     operations.SetPolicies(
@@ -286,6 +288,8 @@ class SimSession:
                                 "dead" if x % 5 == 0 and policy in _DEAD_LETTER_POLICIES else tube,
                                 policy,
                                 version,
+                                declaration,
+                                is_override=x % 4 == 2,
                             )
                         ]
                     )
@@ -303,7 +307,7 @@ class SimSession:
                 )
             case "schedule":
                 self._change_schedule(tube, x, y, z)
-            case "defaults" if self._level >= OPERATIONS_LEVEL:
+            case "defaults":
                 self._schedule_with_defaults(tube, y, z)
             case "end worker" if self.process is not None:
                 self._request(_choose_worker_ending(self.process.node.machine, x, y))
@@ -401,10 +405,14 @@ class SimSession:
         return self._jobs[-1 - number % min(len(self._jobs), 20)]
 
     def _choose_details(self, x: int, y: int) -> dict[str, Any]:
-        """Return the headers and the time limit for a put, if the cluster supports them."""
-        if self._level < TRACKING_LEVEL:
-            return {}
+        """Return the headers and the time limit for a put."""
         return {"headers": _HEADERS[x // 8 % 4], "time_limit_ms": _TIME_LIMITS_MS[y // 8 % 5]}
+
+    def _choose_traits(self, number: int, count: int) -> tuple[bytes, ...]:
+        """Return the traits for a put of `count` jobs, if the cluster supports them."""
+        traits = tuple(b"t" * ((number + index) % 3) for index in range(count))
+        is_supported = self._is_supported(operations.Put("", [], traits=traits))
+        return traits if number % 4 == 0 and is_supported else ()
 
     def _find(self, tube: str, y: int, z: int) -> None:
         search = _SEARCHES[y % len(_SEARCHES)]
@@ -441,7 +449,7 @@ class SimSession:
     def _finish(self, reserved: Reservation, y: int, z: int) -> None:
         choices: tuple[operations.JobsOperation, ...] = (
             operations.Delete([reserved.key], b"done"),
-            operations.Delete([reserved.key]),
+            operations.Delete([reserved.key], unsent="too-large" if z % 4 == 0 else ""),
             operations.Release([reserved.key], _DELAYS_MS[z % 4], is_snooze=z % 3 == 0),
             operations.Fail(
                 [reserved.key],
@@ -460,7 +468,9 @@ class SimSession:
         self._used_tokens.add(reserved.job.token)
         if self._subscription is not None and reserved in self._subscription.ready:
             self._subscription.ready.remove(reserved)
-        if operation.jobs == [reserved.key]:
+        if reserved.timed_out:
+            self.core.fail_overdue(reserved, "", _ignore_result, self._now_s)
+        elif operation.jobs == [reserved.key]:
             self.core.finish(
                 reserved, operation, self._now_s, self._now_s + _TIMEOUT_S, _ignore_result
             )
@@ -560,7 +570,7 @@ class SimSession:
             self.break_connection()
         if self._connection is None and self.core.wants_connection(self._now_s):
             process = self._dial()
-            if process is not None and process.node.supports_client_sessions:
+            if process is not None:
                 self._connection = _Connection(
                     self, process, partial(self._world.scheduler.after, 0), self._choose_login()
                 )
@@ -787,6 +797,7 @@ class _Connection:
                     0,
                     0,
                     self.process.node.config.level,
+                    cluster_level=self.process.node.machine.level,
                 )
             )
         elif isinstance(reply, r.NotAuthorized) and not id:

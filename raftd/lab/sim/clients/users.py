@@ -10,8 +10,8 @@ from random import Random
 
 from raftd.lab.sim.model.auth.users import is_operator
 from raftd.lab.sim.model.queue import Model
-from raftd.schema import users as g
-from raftd.schema.users import Grant, Login, Quota, Right
+from raftd.protocol.schema import users as g
+from raftd.protocol.schema.users import Grant, Login, Quota, Right
 
 #: The only user whose certificate the administrator has.
 CERTIFIED_OPERATOR = "root"

@@ -7,12 +7,12 @@ from random import Random
 
 from msgspec.structs import replace
 
+from raftd.common.limits import ENDLESS_PAUSE_MS
 from raftd.lab.sim.model.policies import GROUP_EXAMPLES
-from raftd.limits import ENDLESS_PAUSE_MS
-from raftd.schema import operations as o
-from raftd.schema.checkpoint_names import CHILD, RESULT, SIGNAL, STEP
-from raftd.schema.policy import Policy, PolicyChange
-from raftd.schema.tube_purposes import RECORD_DELAY_S
+from raftd.protocol.schema import operations as o
+from raftd.protocol.schema.checkpoint_names import CHILD, RESULT, SIGNAL, STEP
+from raftd.protocol.schema.policy import Policy, PolicyChange
+from raftd.protocol.schema.tube_purposes import RECORD_DELAY_S
 
 _KINDS = {"group": 8, "parent": 4, "child": 2, "close": 1, "cancel": 1, "replace": 4, "step": 4}
 _STORE = "results;sim"
@@ -54,6 +54,9 @@ def choose_operation(
             sibling = replace(
                 _choose_put(random, tubes, b"next"), parent=random.choice((0, parent))
             )
+            if len(put.jobs[0].body) % 2:  # a key that the job, another job or no job has
+                unique = o.Unique(f"kind {len(reserved) % 2}")
+                put = replace(put, jobs=put.jobs[:1], unique=unique)
             return o.DeleteAndPut(random.choice(reserved), [sibling, put][: random.randint(1, 2)])
     if random.random() < 0.3:
         return choose_record(random, body)
@@ -69,13 +72,16 @@ def choose_checkpoint_operation(
     ids: Sequence[int],
     reserved: Sequence[o.JobAndToken],
 ) -> o.Checkpoint | o.Signal | o.Release:
-    """Return a step, a child or a wait of a `reserved` job, or a signal for one of the `ids`.
+    """Return a step, a child or a wait of a `reserved` job, or a write to one of the `ids`.
 
     There are few names, so that they collide. The body of a child is the name of its checkpoint.
     """
     name, body = random.choice("aabé"), random.choice((body, body, b""))
     if not reserved or random.random() < 0.2:
-        return o.Signal(random.choice(ids or [0]), name, body)
+        id = random.choice(ids or [0])
+        if random.random() < 0.15:
+            return o.Checkpoint((id, 0), STEP + name, body, is_imported=True)
+        return o.Signal(id, name, body)
     job, resets_attempts = random.choice(reserved), random.random() < 0.7
     match random.choice(("step", "child", "wait")):
         case "step":

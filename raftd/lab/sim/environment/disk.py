@@ -13,12 +13,12 @@ from copy import copy as copy_shallowly
 from random import Random
 from typing import NamedTuple, Self
 
-from raftd.errors import DirectoryLocked
+from raftd.common.errors import DirectoryLocked
+from raftd.common.limits import SECTOR_BYTES
 from raftd.lab.sim.environment.scheduler import US
-from raftd.limits import SECTOR_BYTES
-from raftd.storage import log_damage
-from raftd.storage.bodies import BODIES_SUFFIX
-from raftd.storage.filesystem import File
+from raftd.server.storage import log_damage
+from raftd.server.storage.bodies import BODIES_SUFFIX
+from raftd.server.storage.filesystem import File
 
 #: Returns whether an unsynced sector survives, given the path and the sector number. Sector -1
 #: represents the directory entry.

@@ -16,11 +16,11 @@ from typing import Protocol
 
 import msgspec
 
+from raftd.common.limits import PEER_TCP_TIMEOUT_MS
 from raftd.lab.sim.environment.scheduler import US, Scheduler
-from raftd.limits import PEER_TCP_TIMEOUT_MS
-from raftd.node.node import Node
-from raftd.wire.frames import FrameDecoder
-from raftd.wire.peer import PeerMessage, Refusal, decode, encode
+from raftd.protocol.wire.frames import FrameDecoder
+from raftd.protocol.wire.peer import PeerMessage, Refusal, decode, encode
+from raftd.server.node.node import Node
 
 #: Minimum and maximum delay before reconnecting.
 _REDIAL_US = (20_000, 1_000_000)

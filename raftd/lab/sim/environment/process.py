@@ -17,24 +17,24 @@ from functools import partial
 from random import Random
 from typing import Any
 
+from raftd.common.errors import CorruptionError
+from raftd.common.limits import TICK_MS
 from raftd.common.note import Note
-from raftd.errors import CorruptionError
-from raftd.jobs.work_budget import Costs
 from raftd.lab.sim.environment.disk import Disk, Interrupted
 from raftd.lab.sim.environment.network import SimNetwork
 from raftd.lab.sim.environment.scheduler import NodeClock, ScheduledCall, Scheduler
-from raftd.limits import TICK_MS
-from raftd.node.config import NodeConfig
-from raftd.node.environment import Environment
-from raftd.node.node import Node
-from raftd.node.wall_clock import BootClock
+from raftd.protocol.wire.peer import PeerMessage
 from raftd.raft.messages import Configuration
 from raftd.raft.ready import Persist, Role, RoleChange
-from raftd.storage.snapshots import Done
-from raftd.storage.store import Done as Durable
-from raftd.storage.store import Store
-from raftd.storage.vote import Identity
-from raftd.wire.peer import PeerMessage
+from raftd.server.jobs.work_budget import Costs
+from raftd.server.node.config import NodeConfig
+from raftd.server.node.environment import Environment
+from raftd.server.node.node import Node
+from raftd.server.node.wall_clock import BootClock
+from raftd.server.storage.snapshots import Done
+from raftd.server.storage.store import Done as Durable
+from raftd.server.storage.store import Store
+from raftd.server.storage.vote import Identity
 
 #: Time in microseconds to apply an entry that uses its entire budget, and to send a message.
 _ENTRY_US = 5_000

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from raftd.jobs.model.job import StoredBody
 from raftd.lab.sim.faults.fault import Fault
 from raftd.lab.sim.simulation import Simulation
-from raftd.schema.levels import DAMAGED_BODIES_LEVEL
-from raftd.storage.bodies import BODIES_SUFFIX, body_path
+from raftd.server.jobs.model.job import StoredBody
+from raftd.server.storage.bodies import BODIES_SUFFIX, body_path
 
 
 def damage_file(sim: Simulation, fault: Fault) -> bool:
     """Flip a bit in a body file, cut off its end or remove it. The node may be running."""
     disk, process = sim.disks[fault.node], fault.process
     paths = sorted(path for path in disk.files if path.endswith(BODIES_SUFFIX) and disk.size(path))
-    if not paths or sim.checks.model.level < DAMAGED_BODIES_LEVEL:
+    if not paths:
         return False
     path = paths[fault.random_values[2] % len(paths)]
     number = int(path.rpartition("/")[2].removesuffix(BODIES_SUFFIX), 16)
@@ -28,7 +27,7 @@ def damage_file(sim: Simulation, fault: Fault) -> bool:
 
 def damage_all_copies(sim: Simulation, fault: Fault) -> bool:
     """Flip a bit in the body of one job on all running nodes, or on all but one."""
-    if fault.process is None or sim.checks.model.level < DAMAGED_BODIES_LEVEL:
+    if fault.process is None:
         return False
     jobs = [job for job in fault.process.node.machine.jobs.values() if type(job.body) is StoredBody]
     if not jobs:
@@ -49,7 +48,7 @@ def damage_all_copies(sim: Simulation, fault: Fault) -> bool:
 def damage_on_leader(sim: Simulation) -> None:
     """Flip a bit in the leader's copy of the oldest job, which a full follower gives up first."""
     leader = sim.running.get(sim.leader() or 0)
-    if leader is None or sim.checks.model.level < DAMAGED_BODIES_LEVEL:
+    if leader is None:
         return
     for _, job in sorted(leader.node.machine.jobs.items()):
         if isinstance(body := job.body, StoredBody):

@@ -8,7 +8,7 @@ from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.faults.fault import Fault
 from raftd.lab.sim.faults.processes import crash
 from raftd.lab.sim.simulation import Simulation
-from raftd.storage.inspect import find_segments, find_snapshots
+from raftd.server.storage.inspect import find_segments, find_snapshots
 
 
 def damage_running_node(sim: Simulation, fault: Fault) -> bool:

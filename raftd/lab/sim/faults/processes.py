@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from raftd.lab.sim.environment.scheduler import US_PER_MS
 from raftd.lab.sim.faults.fault import Fault
 from raftd.lab.sim.simulation import Simulation
-from raftd.schema.levels import FEATURE_LEVEL
+from raftd.protocol.schema.levels import FEATURE_LEVEL, MIN_LEVEL
 
 
 def crash(sim: Simulation, node: int, downtime_ms: int, power: bool = True) -> bool:
@@ -97,6 +97,8 @@ def upgrade(sim: Simulation, fault: Fault) -> bool:
     While nodes run the previous release, restart a majority of those nodes instead, so that most
     runs complete the upgrade.
     """
+    if sim.checks.model.level < MIN_LEVEL:
+        return False  # a new cluster does not wait for the version of an absent member
     outdated = [node for node in sorted(sim.running) if sim.levels[node] < FEATURE_LEVEL]
     nodes = outdated[: len(outdated) // 2 + 1] or [fault.node]
     upgraded = [

@@ -15,10 +15,10 @@ from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.environment.scheduler import US
 from raftd.lab.sim.lasting.plan import SMALL_JOB_BYTES
 from raftd.lab.sim.simulation import Simulation
-from raftd.node.monitoring.members import describe_members
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.wire import client as w
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.wire import client as w
+from raftd.server.node.monitoring.members import describe_members
 
 _HOST = "node"
 #: The time for which a search waits for a node that does not reply, as in `client/drivers`.

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from random import Random
 
-from raftd.lab.sim.environment.network import NetworkConditions
-from raftd.lab.sim.plan import Event, LastingFault, SimOptions, SimPlan
-from raftd.limits import (
+from raftd.common.limits import (
     DEFAULT_JOB_BYTES,
     ELECTION_TIMEOUT_MS,
     HEARTBEAT_MS,
     LIMITS,
     SESSION_TIMEOUT_MS,
 )
+from raftd.lab.sim.environment.network import NetworkConditions
+from raftd.lab.sim.plan import Event, LastingFault, SimOptions, SimPlan
 
 #: The time at which the fault begins. Times count from the moment at which each worker has a job.
 START_MS = 500

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftd.lab.sim.checks.final.convergence import check_history
+from raftd.lab.sim.checks.final.convergence import check_calls
 from raftd.lab.sim.checks.states import compare_states
 from raftd.lab.sim.environment.scheduler import US_PER_MS
 from raftd.lab.sim.lasting.checks import LastingFaultCheck
@@ -54,7 +54,7 @@ def run_with_lasting_fault(sim: Simulation, fault: LastingFault, events: list[Ev
         sim.run_for(_CHECK_INTERVAL_MS)
         check.check()
     compare_states(sim.checks)
-    check_history(sim)
+    check_calls(sim)
 
 
 def _start_cluster(sim: Simulation) -> None:
@@ -63,6 +63,6 @@ def _start_cluster(sim: Simulation) -> None:
         sim.start(node)
     sim.wait(
         _START_TIMEOUT_MS,
-        lambda: all(process.node.supports_client_sessions for process in sim.running.values()),
+        lambda: all(process.node.is_at_min_level for process in sim.running.values()),
         lambda: "the cluster did not start",
     )

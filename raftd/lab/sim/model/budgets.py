@@ -15,7 +15,7 @@ LEVEL = 10
 _ABANDONED_LEVEL = _BORROWING_LEVEL = 11
 _IDLE_MS = 3_600_000
 KEY_WINDOW_MS = 3_600_000
-_POOLS = ("keys", "sets", "errors", "results", "history")
+_POOLS = ("keys", "sets", "errors", "results", "history", "default", "protected")
 #: The positions in `model.evicted`.
 _KEY, _RESULT, _RECORD, _SET, _TRACEBACK, _ERROR = range(6)
 #: The kind of a job's record, whose eviction is not counted.
@@ -69,17 +69,30 @@ def is_dropped(model: Model, tube: str, name: str) -> bool:
     return tombstone is not None and model.now_ms < tombstone["deadline"]
 
 
+def _describe_key(name: str, time_ms: int, fingerprint: bytes, is_protected: bool) -> KeptItem:
+    owner = name.split("\n")[0] if "\n" in name else ""
+    pool, size = ("protected", 610) if is_protected else ("keys", 510)
+    size += sizes.text_bytes(name) + len(fingerprint)
+    return KeptItem(pool, owner, (time_ms, _KEY, name), _KEY, name, size)
+
+
+def can_protect_key(model: Model, name: str, fingerprint: bytes) -> bool:
+    items = [*list_items(model), new := _describe_key(name, 0, fingerprint, True)]
+    held = weigh([item for item in items if item.owner == new.owner], "protected", "memory")
+    limit = model.space["limit"]
+    return bool(not limit or held <= 4 * (limit // 4 - weigh(items, "protected", "memory")))
+
+
 def list_items(model: Model) -> list[KeptItem]:
     """Return all kept data. Below level 10, there are only keys and unpinned results."""
     items = []
     for name, time_ms, fingerprint, _ in model.keys:
-        owner = name.split("\n")[0] if "\n" in name else ""
-        size = 510 + sizes.text_bytes(name) + len(fingerprint)
-        items.append(KeptItem("keys", owner, (time_ms, _KEY, name), _KEY, name, size))
+        items.append(_describe_key(name, time_ms, fingerprint, name in model.protected_keys))
     for id, (_, _, time_ms, _, result, owner, parent) in model.finished.items():
         if not parent:
             order = time_ms, _RESULT, id
-            items.append(KeptItem("results", owner, order, _RESULT, id, 570 + len(result)))
+            pool = "default" if id in model.default_results else "results"
+            items.append(KeptItem(pool, owner, order, _RESULT, id, 570 + len(result)))
     for job in sizes.find_records(model):
         if job["value"][1] is not None and not job["value"][2]:
             order, id = (job["created"], _RECORD, job["id"]), job["id"]
@@ -219,6 +232,7 @@ def find_excess(model: Model, job_bytes: int) -> tuple[str, str, int] | None:
             if model.is_disk_space_low:
                 unused = max(0, space["disk base"] + space["allowance"] - disk)
                 sets = min(sets, space["set base"] + smallest + unused)
+        room -= used["protected"]
         budgets = {
             "keys": min(limit // 4, room),
             "sets": sets,
@@ -226,7 +240,9 @@ def find_excess(model: Model, job_bytes: int) -> tuple[str, str, int] | None:
             "results": min(limit // 2, room - used["keys"] - used["sets"] - used["errors"]),
         }
         unused = max(smallest, budgets["results"]) - used["results"]
-        unused = max(unused, smallest * (resource == "memory"))
+        own = smallest * (resource == "memory")
+        left = max(0, unused - max(0, used["history"] - own))
+        unused = max(unused, own)
         if resource == "memory" and model.level >= _BORROWING_LEVEL:
             beyond = min(limit // 8, sets + used["keys"] - used["sets"])
             shared = max(room - used["sets"] - used["errors"], beyond)
@@ -237,6 +253,8 @@ def find_excess(model: Model, job_bytes: int) -> tuple[str, str, int] | None:
                 return pool, resource, max(smallest, budget)
         if limit and used["history"] > unused:
             return "history", resource, unused
+        if limit and used["default"] > left:
+            return "default", resource, left
     return None
 
 
@@ -281,7 +299,13 @@ def _evict(model: Model, item: KeptItem) -> None:
             model.keys.append((name, model.now_ms, row[2], row[3]))
             return
     elif kind == _RESULT:
-        if model.finished.pop(name)[3] <= model.now_ms:
+        parent = model.default_results.get(name)
+        if model.finished.pop(name)[3] <= model.now_ms and not parent:
+            return
+        _result_evicted(model, name)
+        if parent:
+            model.parents[parent].setdefault("loss", "result-evicted")
+        if parent is not None:
             return
     elif kind == _RECORD:
         job = model.jobs[name]
@@ -296,12 +320,19 @@ def _evict(model: Model, item: KeptItem) -> None:
     model.evicted[kind] += 1
 
 
+def _result_evicted(model: Model, id: int) -> None:
+    if model.result_endings[id] == "result-expired":
+        model.result_endings[id] = "result-evicted"
+
+
 def _drop(model: Model, item: KeptItem, resource: str) -> None:
     store, name = item.name
     model.evicted[_SET] += 1
     if not store:
         model.parents[name]["lacked"] = resource
-        model.finished = {id: row for id, row in model.finished.items() if row[6] != name}
+        for id in [id for id, row in model.finished.items() if row[6] == name]:
+            del model.finished[id]
+            _result_evicted(model, id)
         return
     members = find_members(model)[store, name]
     newest = max(members, key=lambda job: job["id"])

@@ -26,6 +26,7 @@ from raftd.lab.sim.model.sizes import (
     link_keys_bytes,
     record_bytes,
     text_bytes,
+    traits_bytes,
 )
 
 LEVEL = 9
@@ -63,6 +64,8 @@ class RequestCost:
             self.growth[tube] = jobs + len(put.jobs), size + sum(len(new[3]) for new in put.jobs)
             if put.group and put.group not in model.groups.get(tube, {}).get("by name", ()):
                 self.memory += 2_000 + text_bytes(put.group)
+            self.other += sum(map(len, put.traits))
+            self.memory += sum(map(traits_bytes, put.traits))
             for *_, body in put.jobs:
                 self.jobs += 1
                 self.bodies.append(body)
@@ -84,7 +87,9 @@ class RequestCost:
 
     def remove_job(self, model: Model, job: Job) -> None:
         self.memory -= 350 + body_bytes(job["body"]) + 250 * bool(job["group"])
-        self.memory -= details_bytes(job["headers"], job["time_limit"])
+        self.memory -= details_bytes(job["headers"], job["time_limit"]) + traits_bytes(
+            job["traits"]
+        )
         self.memory -= 110 * bool(find_parent(model, job)) + link_keys_bytes(job["link_keys"])
         self.memory -= 80 * bool(job["depth"]) + journal_bytes(job)
         self.disk -= large_bytes(job["body"])
@@ -261,6 +266,7 @@ def _measure(model: Model) -> int:
         disk += large_bytes(job["body"])
         stored += 350 + body_bytes(job["body"]) + 250 * bool(job["group"]) + journal_bytes(job)
         stored += details_bytes(job["headers"], job["time_limit"]) + 50 * bool(job["ttl"])
+        stored += traits_bytes(job["traits"])
         stored += text_bytes(job["unique"]) + 60 * bool(job["unique"] and not job["dead_reason"])
         stored += (
             110 * bool(job["parent"]) + 80 * bool(job["depth"]) + link_keys_bytes(job["link_keys"])
@@ -278,6 +284,7 @@ def _measure(model: Model) -> int:
     record_tubes = len({job["tube"] for job in find_records(model)})
     stored -= 900 * record_tubes * (not is_old)
     stored += 900 * tubes + 350 * len(model.policies) + 1_000 * min(tubes, len(groups))
+    stored += 2_200 * sum(bool(policy["declaration"]) for policy in model.policies.values())
     other += 50 * min(tubes, len(groups))
     retries = sum(job["retry since"] > 0 for job in model.in_state("ready"))
     other += 120 * (tubes - record_tubes + len(groups)) * (model.level >= _TURNS_LEVEL)
@@ -359,7 +366,10 @@ def _remove_outdated(model: Model) -> None:
     for id, row in list(model.finished.items()):
         if row[6] and row[6] not in model.jobs.keys() & model.parents:
             row = model.finished[id] = (*row[:6], 0)
-        if not row[6] and row[3] <= due_ms:
+        if model.default_results.get(id, 0) not in {0, *(model.jobs.keys() & model.parents)}:
+            model.default_results[id] = 0
+        if not row[6] and not model.default_results.get(id) and row[3] <= due_ms:
             del model.finished[id]
     history.remove_expired(model, due_ms)
     model.keys = [row for row in model.keys if due_ms - row[1] < budgets.KEY_WINDOW_MS]
+    model.protected_keys &= {row[0] for row in model.keys if due_ms - row[1] < 300_000}

@@ -37,9 +37,16 @@ def store(
     child: list[Any] | None = None,
     resets_attempts: bool = False,
     run_ms: int = 0,
+    is_imported: bool = False,
 ) -> list[Any]:
-    refusal = access.require_reservation(model, key, *reservation) if model.users else None
-    job = model.find_reserved(key, *reservation)
+    if is_imported:
+        job = model.jobs.get(reservation[0])
+        refusal = job and access.require_job(model, key, "manage", job["id"])
+        if job and (child or job["state"] != "buried" or job["reserves"]):
+            job = None
+    else:
+        refusal = access.require_reservation(model, key, *reservation) if model.users else None
+        job = model.find_reserved(key, *reservation)
     if refusal or job is None:
         return refusal or [NOT_FOUND]
     if name in job["checkpoints"]:
@@ -53,7 +60,7 @@ def store(
         cost.memory += 610 * (job["id"] not in model.parents)
         cost.may_overfill = put.tube == job["tube"]
         body = b"%d" % (model.last_id + 1)
-    if refusal := _admit(model, key, job, name, body, cost, is_started=True):
+    if refusal := _admit(model, key, job, name, body, cost, is_started=not is_imported):
         return refusal
     job["checkpoints"][name] = [model.now_ms, run_ms, body]
     if child is not None:

@@ -86,6 +86,8 @@ def interrupt(
         job["has record"] |= is_hidden
         policies.requeue(model, job, 0)
         return
+    if job["stop time"] and model.now_ms >= job["fails_at"]:
+        error = tracking.describe_time_limit(job)
     if model.level >= LEVEL:
         model.spend(model.cost["eviction"])
     job["ended by"] = holder.get("closed by", users.identity(model, holder.get("login")))

@@ -7,13 +7,14 @@ Each job's policy record is stored in the job itself (`_NEW_POLICY_RECORD`).
 from __future__ import annotations
 
 from itertools import zip_longest
+from math import ceil
 from typing import Any
 from zlib import crc32
 
 from raftd.lab.sim.model import dependencies, groups, tracking
 from raftd.lab.sim.model import tube_expiry as leases
 
-# Reply tags (`raftd/schema/replies.py`).
+# Reply tags (`raftd/protocol/schema/replies.py`).
 TUBE_FULL, POLICIES_SET, POLICY_REFUSED, REPLAYED = 31, 32, 33, 34
 _NOT_FOUND, OUT_OF_MEMORY = 10, 16
 # Command tags.
@@ -45,8 +46,10 @@ _FIELDS = (
     "history",
     "dead_ttl",
     "exact_rate",
+    "discards",
+    "default_burst",
 )
-_RATE_FIELDS = ("rate", "exact_rate", "burst")
+_RATE_FIELDS = ("rate", "exact_rate", "burst", "default_burst")
 #: Policies that the simulated clients set, as arguments of `Policy`.
 EXAMPLES: tuple[dict[str, Any], ...] = (
     {"max_attempts": 1, "dead_letter": "dead"},
@@ -69,13 +72,15 @@ EXAMPLES: tuple[dict[str, Any], ...] = (
     {"has_history": True, "retain_ms": 60_000, "ttl_ms": 1_500},
     {"dead_ttl_ms": 1_500, "max_attempts": 1, "has_history": True, "retain_ms": 3_000},
     {"dead_ttl_ms": 700, "max_attempts": 1, "dead_letter": "dead"},
-    {"rate": 4_286, "exact_rate": 30 / 7},
+    {"discards_results": True},
+    {"rate": 4_286, "exact_rate": 30 / 7, "has_default_burst": True},
     {"rate": 1, "exact_rate": 1 / 3_600, "burst": 8},
 )
 #: Policies for groups, which the clients set with a separate request.
 GROUP_EXAMPLES: tuple[dict[str, Any], ...] = (
     {},
     {"group_concurrency": 1},
+    {"discards_results": True},
     {"group_concurrency": 2, "max_attempts": 1, "retain_ms": 3_000},
     {"is_ordered": True, "backoff_ms": (300,)},
     {"max_attempts": 1, "retain_ms": 3_000},
@@ -90,6 +95,7 @@ _MAX_SCANNED = 4_000
 _MAX_REPLAYED = 200
 _UNIQUE_LEVEL = 7
 _RETRY_EXPIRY_LEVEL = 11
+RESULTS_LEVEL = 13
 _NEW_POLICY_RECORD = {
     "ignored_attempts": 0,
     "expires": 0,
@@ -124,6 +130,8 @@ def policy_field(model: Model, job: Job, field: str) -> Any:
 
 
 def set_all(model: Model, changes: list[Any]) -> list[Any]:
+    declarations = {change[0]: change[3:] or [None, False] for change in changes}
+    changes = [change[:3] for change in changes]
     new = [tube for tube, policy, _ in changes if policy is not None and tube not in model.policies]
     refusal: list[Any] | None = model.refuse_tubes(len(new))
     if refusal:
@@ -154,6 +162,8 @@ def set_all(model: Model, changes: list[Any]) -> list[Any]:
                 else {"next": 0, "limited": None}
             )
             base = measure_tube(model, tube) if model.level >= 9 else (0, 0)
+            declaration, is_override = declarations[tube]
+            fields["declaration"] = earlier.get("declaration") if is_override else declaration
             fields |= {"version": model.last_version, "base": base, **kept}
             model.policies[tube] = fields
         elif model.policies.pop(tube, None) is None:
@@ -186,8 +196,13 @@ def consume_rate_token(model: Model, tube: str) -> None:
     token_us = 10**9 // policy["rate"]
     if policy["exact_rate"]:
         token_us = round(10**6 / policy["exact_rate"])
+    if policy["default_burst"]:
+        gap_us = 10**6 / (policy["exact_rate"] or policy["rate"] / 1000)
+        token_us = ceil(gap_us + min(gap_us, 10**6) * 80_000 / 10**6)
     policy["next"] = max(policy["next"], model.now_ms * 1000) + token_us
     until = (policy["next"] - (policy["burst"] - 1) * token_us) // 1000
+    if policy["default_burst"]:
+        until = (policy["next"] + 999) // 1000 - 80
     if until > model.now_ms:
         policy["limited"] = until
 
@@ -535,20 +550,33 @@ def _move(model: Model, job: Job, target: str) -> None:
     start_ttl(model, job)
 
 
-def job_finished(model: Model, job: Job, result: bytes) -> None:
-    """Store a finished job's result if the tube's policy retains results."""
-    retain = model.policies[job["tube"]]["retain"] if job["tube"] in model.policies else 0
-    if retain:
+def job_finished(model: Model, job: Job, result: bytes, unsent: str) -> None:
+    """Store a finished job's result, or record why it is missing."""
+    retain = policy_field(model, job, "retain")
+    loss = "" if result else unsent
+    if policy_field(model, job, "discards") and (result or unsent):
+        loss = "not-retained"
+    is_default = bool(result) and not retain and model.level >= RESULTS_LEVEL
+    model.result_endings[job["id"]] = loss or ("result-expired" if result else "empty")
+    if model.level < RESULTS_LEVEL:
+        model.result_endings[job["id"]] = "done"
+    if loss and job["parent"] in model.jobs.keys() & model.parents:
+        model.parents[job["parent"]].setdefault("loss", loss)
+    if (retain or is_default) and not loss:
         failed = job["reserves"] - job["releases"] - job["buries"] - 1 - job["ignored_attempts"]
         has_parent = job["parent"] in model.jobs.keys() & model.parents
         has_parent = has_parent and "lacked" not in model.parents[job["parent"]]
+        model.default_results.pop(job["id"], None)
+        if is_default:
+            model.default_results[job["id"]] = job["parent"] if has_parent else 0
+            has_parent = False
         if has_parent and all(row[6] != job["parent"] for row in model.finished.values()):
             model.set_owners[job["parent"]] = job["user"] if model.level >= 10 else ""
         model.finished[job["id"]] = (
             job["tube"],
             failed,
             model.now_ms,
-            model.now_ms + retain,
+            model.now_ms + (retain or 3_600_000),
             result,
             job["user"] if model.level >= 9 else "",
             job["parent"] if model.level >= 9 and has_parent else 0,

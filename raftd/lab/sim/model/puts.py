@@ -11,8 +11,8 @@ from raftd.lab.sim.model.auth.users import NOT_AUTHORIZED, NOT_FOUND, Key, Refus
 from raftd.lab.sim.model.capacity import RECORD_DELAY_MS, RequestCost
 from raftd.lab.sim.model.policies import TUBE_FULL
 
-# Tags of replies (`raftd/schema/replies.py`).
-_INSERTED_MANY, _KEY_REUSED, _UNCHANGED_JOBS = 18, 19, 26
+# Tags of replies (`raftd/protocol/schema/replies.py`).
+_OUT_OF_MEMORY, _INSERTED_MANY, _KEY_REUSED, _UNCHANGED_JOBS = 16, 18, 19, 26
 _RECORD_STORED = 75
 _DELETE = 7
 
@@ -45,6 +45,14 @@ class PutFields(NamedTuple):
     is_retry: bool = False
     link_keys: Any = None
     running_job: int = 0
+    traits: Sequence[bytes] = ()
+    is_key_chosen: bool = False
+
+    def split(self) -> list[tuple[PutFields, Any]]:
+        """Return each job, with a put that has only its traits."""
+        return [
+            (self._replace(traits=self.traits[n : n + 1]), new) for n, new in enumerate(self.jobs)
+        ]
 
     def with_link_keys(self, link_keys: Any) -> PutFields:
         return self._replace(link_keys=link_keys)
@@ -58,6 +66,9 @@ def put_many(model: Model, key: Key, put: PutFields, only_topic: bool = False) -
             return [_INSERTED_MANY, ids[0], len(ids), True] if is_same else [_KEY_REUSED]
     if only_topic and put.tube not in model.topics:
         return [NOT_FOUND]
+    is_protected = bool(name) and put.is_key_chosen
+    if is_protected and not budgets.can_protect_key(model, name, put.fingerprint):
+        return [_OUT_OF_MEMORY, "keys"]
     link_keys: Any = None
     if put.link_keys and model.level >= budgets.LEVEL:
         owner = access.identity(model, access.find_login(model, key))
@@ -68,6 +79,7 @@ def put_many(model: Model, key: Key, put: PutFields, only_topic: bool = False) -
         _delete_records(model, link_keys[0], link_keys[1])
     if name and reply[0] == _INSERTED_MANY:
         model.remember_key(name, put.fingerprint, list(range(reply[1], reply[1] + reply[2])))
+        model.protected_keys = model.protected_keys - {name} | ({name} if is_protected else set())
     return reply
 
 
@@ -105,8 +117,8 @@ def _put_new(model: Model, key: Key, put: PutFields) -> list[Any]:
         return refusal
     first = model.last_id + 1
     for tube in tubes:
-        for new in put.jobs:
-            model.insert(PutFields(tube, *put[1:]), *new, is_waiting=put.open_ms > 0)
+        for single, new in put.split():
+            model.insert(PutFields(tube, *single[1:]), *new, is_waiting=put.open_ms > 0)
     capacity.record_depths(model, cost, first)
     return [_INSERTED_MANY, first, count, False]
 
@@ -342,7 +354,12 @@ def _is_forgotten(model: Model, job: Job, cost: RequestCost, puts: list[PutField
 
 
 def delete_and_put(
-    model: Model, key: Key, reservation: list[int], operations: list[Any], result: bytes = b""
+    model: Model,
+    key: Key,
+    reservation: list[int],
+    operations: list[Any],
+    result: bytes = b"",
+    unsent: str = "",
 ) -> list[Any]:
     id, token = reservation
     refusal = access.require_reservation(model, key, id, token) if model.users else None
@@ -353,6 +370,9 @@ def delete_and_put(
     for put in puts:
         if put.parent and (refusal := dependencies.check_parent(model, key, put.parent)):
             return refusal
+        holder = put.unique and policies.find_unique_job(model, put.tube, put.unique[0])
+        if holder and holder is not job:
+            return [_KEY_REUSED]
     cost = RequestCost()
     for put in puts:
         cost.add_put(model, put, [put.tube])
@@ -378,7 +398,9 @@ def delete_and_put(
     if is_forgotten and capacity.find_parent(model, job):
         model.parents[job["parent"]]["children"].remove(id)
         model.parents[job["parent"]]["forgotten"] += 1
-    ids = [model.insert(put, *new) for put in puts for new in put.jobs]
+        if result and model.level >= policies.RESULTS_LEVEL:
+            model.parents[job["parent"]].setdefault("loss", "result-evicted")
+    ids = [model.insert(single, *new) for put in puts for single, new in put.split()]
     capacity.record_depths(model, cost, ids[0])
-    model.run_line_command(_DELETE, key, id, token, result)
+    model.run_line_command(_DELETE, key, id, token, result, unsent)
     return [_INSERTED_MANY, ids[0], len(ids), False]

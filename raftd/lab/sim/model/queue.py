@@ -1,8 +1,8 @@
-"""Reference model of the queue, against which the simulator checks `raftd/jobs`.
+"""Reference model of the queue, against which the simulator checks `raftd/server/jobs`.
 
 The model is as simple as possible: it scans all jobs and sessions instead of maintaining heaps and
-counters. It shares no code with `raftd/jobs`. Commands ([tag, session, …]) and replies ([tag, …])
-are plain lists, as in the log.
+counters. It shares no code with `raftd/server/jobs`. Commands ([tag, session, …]) and replies
+([tag, …]) are plain lists, as in the log.
 
 The model also counts work in work units, because all nodes must exhaust an entry's budget at the
 same command (docs/internals/decisions.md: Bounded work).
@@ -34,7 +34,7 @@ from raftd.lab.sim.model.auth import required_rights as rights
 from raftd.lab.sim.model.auth import users as access
 from raftd.lab.sim.model.puts import PutFields
 
-# Tags of payloads, commands and replies (`raftd/schema/commands.py` and `replies.py`).
+# Tags of payloads, commands and replies (`raftd/protocol/schema/commands.py` and `replies.py`).
 BATCH, OPEN_GATEWAY, CLOSE_GATEWAY, SETTINGS, DISK_SPACE, FEATURES, DIRECTORY, TICK = range(1, 9)
 LOW_MEMORY, EVICT, MEMORY_LIMIT, DISK_LIMIT, REACHABILITY = range(9, 14)
 PUT, USE, WATCH, IGNORE, RESERVE, RESERVE_JOB, DELETE, RELEASE, BURY, TOUCH = range(1, 11)
@@ -167,6 +167,7 @@ class Model:
         self.directories: dict[int, bytes] = {}
         #: Idempotency keys in order of use: key, time, fingerprint and job ids.
         self.keys: list[tuple[str, int, bytes, list[int]]] = []
+        self.protected_keys: set[str] = set()
         #: Node, incarnation and sequence number of all applied batches.
         self.batches: list[tuple[int, int, int]] = []
         self.session_timeout_ms = _SESSION_TIMEOUT_MS
@@ -185,6 +186,10 @@ class Model:
         self.last_record = 0
         #: Results of finished jobs: tube, failed attempts, time, expiry, result, owner and parent.
         self.finished: dict[int, tuple[str, int, int, int, bytes, str, int]] = {}
+        #: The parent, or 0, of each result that only the default has kept. It is not pinned.
+        self.default_results: dict[int, int] = {}
+        #: For each completed job, why its result is missing once it cannot be found.
+        self.result_endings: dict[int, str] = {}
         #: Tube and outcome of each job that has been removed.
         self.endings: dict[int, tuple[str, str]] = {}
         #: Since feature level 10: the id and the departure of each job that has left the queue, and
@@ -500,7 +505,7 @@ class Model:
                 kind = _DELAY_END if job["state"] == "delayed" else _TTR_END
                 found.append((job["deadline"], kind, job["id"]))
             if job["state"] == "reserved" and job["fails_at"]:
-                found.append((job["fails_at"], _TIME_LIMIT_END, job["id"]))
+                found.append((job["fails_at"] + job["stop time"], _TIME_LIMIT_END, job["id"]))
             if job["expires"] and not job["expired"]:
                 found.append((job["expires"], _TTL_END, job["id"]))
             if job["dead until"]:
@@ -928,6 +933,7 @@ class Model:
             "has record": put.ttl_ms > 0,
             "group": put.group,
             "link_keys": put.link_keys,
+            "traits": b"".join(put.traits),
             "position": None,
             "retry since": 0,
             "holds": "",
@@ -1002,6 +1008,7 @@ class Model:
         time_limit_ms: int = 0,
         group: str = "",
         parent: int = 0,
+        traits: bytes = b"",
     ) -> list[Any]:
         if id in self.jobs or id in self.parents or id < 1 or id > self.last_id:
             return [NOT_FOUND]
@@ -1009,6 +1016,7 @@ class Model:
             tube, ttl_ms=ttl_ms, headers=headers, time_limit_ms=time_limit_ms, group=group
         )
         job = self.new_job(id, put, pri, ttr_ms, body)
+        job["traits"] = traits
         dependencies.job_restored(self, job, parent)
         self.finished.pop(id, None)
         history.job_put(self, job)
@@ -1089,7 +1097,13 @@ class Model:
         return job if (job["token"] == token if token else job["holder"] == key) else None
 
     def _delete(
-        self, key: Key, session: dict[str, Any], id: int, token: int, result: bytes = b""
+        self,
+        key: Key,
+        session: dict[str, Any],
+        id: int,
+        token: int,
+        result: bytes = b"",
+        unsent: str = "",
     ) -> list[Any]:
         job = self.jobs.get(id)
         if job is None or (
@@ -1097,7 +1111,7 @@ class Model:
         ):
             return [NOT_FOUND]
         if job["state"] == "reserved":
-            policies.job_finished(self, job, result)
+            policies.job_finished(self, job, result, unsent)
             if (
                 result
                 and self.level >= budgets.LEVEL

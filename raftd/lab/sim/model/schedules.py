@@ -15,7 +15,7 @@ from raftd.lab.sim.model.puts import PutFields
 SET, PAUSE, RUN = 19, 20, 21
 NOT_FOUND, PAUSED, INSERTED_MANY, TUBE_FULL, SCHEDULE_SET, SCHEDULE_REFUSED = 10, 14, 18, 31, 35, 36
 #: The defaults of the fields of a plan that older feature levels omit, from the ninth field on.
-_PLAN_DEFAULTS: tuple[Any, ...] = (False, False, [], 0)
+_PLAN_DEFAULTS: tuple[Any, ...] = (False, False, [], 0, [])
 #: Feature level from which the next occurrence can move to an earlier time, and a dead job no
 #: longer counts as running.
 _CORRECTIONS_LEVEL = 7

@@ -399,11 +399,13 @@ def _describe_job(model: Model, job: dict[str, Any]) -> list[Any]:
         dependencies.describe_children(model, job["id"]),
         policies.find_ttl_left(model, job),
         *(newest_fields if model.level >= _LAST_ATTEMPT_LEVEL else [None] * 3),
+        job["traits"],
     ]
 
 
 def _count_delivery_bytes(job: Job) -> int:
-    return len(job["body"]) + len(job["group"]) + tracking.count_header_bytes(job["headers"])
+    size = len(job["body"]) + len(job["traits"]) + len(job["group"])
+    return size + tracking.count_header_bytes(job["headers"])
 
 
 def _find_still_reserved(
@@ -524,9 +526,8 @@ def job_timed_out(model: Model, job: Job, error: str, is_time_limit: bool = Fals
 
 
 def time_limit_expired(model: Model, job: Job) -> None:
-    error = f"the time limit of {(job['fails_at'] - job['started']) / 1000:g} s was exceeded"
     tracking.notify_worker(model, job, "time_limit")
-    job_timed_out(model, job, error, is_time_limit=True)
+    job_timed_out(model, job, tracking.describe_time_limit(job), is_time_limit=True)
 
 
 def can_receive_jobs(wait: Wait) -> bool:
@@ -706,8 +707,8 @@ def _for_each_job(tag: int, change: Any) -> Any:
 
     def apply(model: Model, session: Session, id: int, jobs: list[Any], *args: Any) -> list[Any]:
         key, jobs = session["key"], [[job] if isinstance(job, int) else job for job in jobs]
-        args = args[:1] if tag == DELETE else args  # reports do not affect the state
-        if tag == DELETE and (refusal := puts.admit_results(model, key, jobs, *args)):
+        args = args[::2] if tag == DELETE else args  # reports do not affect the state
+        if tag == DELETE and (refusal := puts.admit_results(model, key, jobs, *args[:1])):
             return refusal
         named = {job[0]: model.jobs[job[0]] for job in jobs if job[0] in model.jobs}
         removable = {

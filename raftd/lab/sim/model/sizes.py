@@ -37,6 +37,10 @@ def link_keys_bytes(link_keys: Any) -> int:
     )
 
 
+def traits_bytes(traits: bytes) -> int:
+    return 120 + len(traits) if traits else 0
+
+
 def details_bytes(headers: Any, time_limit_ms: int) -> int:
     size = 200 + 220 * len(headers) + tracking.count_header_bytes(headers)
     return size if headers or time_limit_ms else 0

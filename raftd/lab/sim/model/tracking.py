@@ -42,6 +42,7 @@ def new_job(headers: Any = (), time_limit_ms: int = 0) -> Job:
         "has attempt": False,
         "started": 0,
         "fails_at": 0,
+        "stop time": 0,  # for which the job stays reserved after that
         "progress": None,
         "lacks room": False,
         "worker": "",  # the name of a connection
@@ -61,7 +62,7 @@ def find_time_limit(model: Model, job: Job) -> int:
 
 
 def job_reserved(model: Model, job: Job, is_started: bool) -> None:
-    job |= {"started": model.now_ms, "fails_at": 0, "progress": None}
+    job |= {"started": model.now_ms, "fails_at": 0, "stop time": 0, "progress": None}
     job["lacks room"] = False
     job["worker"] = model.sessions.get(job["holder"], {}).get("name", "")
     job["has attempt"] = bool(job["worker"])
@@ -73,9 +74,15 @@ def find_run_ms(model: Model, job: Job) -> int:
     return int(min(model.now_ms, job["deadline"], job["fails_at"] or model.now_ms) - job["started"])
 
 
-def start(model: Model, job: Job) -> None:
+def start(model: Model, job: Job, stop_ms: int = 0) -> None:
     if (limit_ms := find_time_limit(model, job)) and not job["fails_at"]:
         job |= {"started": model.now_ms, "fails_at": model.now_ms + limit_ms, "has attempt": True}
+    if job["fails_at"] and not job["stop time"]:
+        job["stop time"] = stop_ms
+
+
+def describe_time_limit(job: Job) -> str:
+    return f"the time limit of {(job['fails_at'] - job['started']) / 1000:g} s was exceeded"
 
 
 def report_progress(model: Model, job: Job, fraction: float, text: str = "") -> None:
@@ -151,8 +158,10 @@ def job_removed(model: Model, job: Job, outcome: str) -> None:
 def find_outcome(model: Model, id: int, result: bytes | None) -> list[str]:
     """Return the outcome of a job and its tube, for a client that can read all tubes.
 
-    `result` is the result that the client received. It is None if the result has expired.
+    `result` is the result that the client received. It is None if the result is missing.
     """
+    if result == b"" and model.result_endings.get(id) == "empty" and id not in model.jobs:
+        return [model.endings[id][1], model.endings[id][0]]
     if result is not None:
         is_stored = id in model.finished and model.finished[id][4] == result
         return ["done", model.finished[id][0]] if is_stored else ["no such result"]

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.jobs import reservations
-from raftd.jobs.auth import permissions, quotas
-from raftd.jobs.auth import users as access
-from raftd.jobs.auth.grants import Tubes
-from raftd.jobs.auth.users import Access, User
-from raftd.jobs.handlers import schedules, time_to_run
-from raftd.jobs.state import Queue
 from raftd.lab.sim.mutants.focus import Focus
 from raftd.lab.sim.mutants.registry import disable_rule, mutant
-from raftd.schema import users
-from raftd.schema.replies import AccessRefused
+from raftd.protocol.schema import users
+from raftd.protocol.schema.replies import AccessRefused
+from raftd.server.jobs import reservations
+from raftd.server.jobs.auth import permissions, quotas
+from raftd.server.jobs.auth import users as access
+from raftd.server.jobs.auth.grants import Tubes
+from raftd.server.jobs.auth.users import Access, User
+from raftd.server.jobs.handlers import schedules, time_to_run
+from raftd.server.jobs.state import Queue
 
 # -- rights (I34) -------------------------------------------------------------------------------
 

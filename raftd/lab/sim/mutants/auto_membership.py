@@ -9,15 +9,15 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftd.lab.sim.mutants import registry
-from raftd.node.auto_membership import newcomer
-from raftd.node.auto_membership.id_assignment import SlotManager
-from raftd.node.auto_membership.join_requests import Lookup
-from raftd.node.auto_membership.newcomer import Newcomer
-from raftd.node.peers import rollback_detection
-from raftd.node.peers.rollback_detection import Positions
-from raftd.storage.slot_directories import SlotDirectories
-from raftd.storage.vote import Identity, VoteFile
-from raftd.wire.peer import Hello, Refusal, RefusalCode
+from raftd.protocol.wire.peer import Hello, Refusal, RefusalCode
+from raftd.server.node.auto_membership import newcomer
+from raftd.server.node.auto_membership.id_assignment import SlotManager
+from raftd.server.node.auto_membership.join_requests import Lookup
+from raftd.server.node.auto_membership.newcomer import Newcomer
+from raftd.server.node.peers import rollback_detection
+from raftd.server.node.peers.rollback_detection import Positions
+from raftd.server.storage.slot_directories import SlotDirectories
+from raftd.server.storage.vote import Identity, VoteFile
 
 mutant = partial(registry.mutant, has_slots=True)
 

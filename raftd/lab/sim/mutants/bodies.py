@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.jobs.handlers import damaged_bodies
 from raftd.lab.sim.mutants.registry import mutant
-from raftd.node.bodies import reader
-from raftd.node.bodies.file_repair import BodyRepair
-from raftd.node.bodies.held_replies import HeldReplies, find_jobs_without_body
-from raftd.node.snapshots.compaction import Compaction
-from raftd.storage import bodies
-from raftd.storage.bodies import BodyFile, BodyFileWriter
-from raftd.storage.incoming_snapshot import IncomingSnapshot
-from raftd.storage.snapshots import Snapshots
+from raftd.server.jobs.handlers import damaged_bodies
+from raftd.server.node.bodies import reader
+from raftd.server.node.bodies.file_repair import BodyRepair
+from raftd.server.node.bodies.held_replies import HeldReplies, find_jobs_without_body
+from raftd.server.node.snapshots.compaction import Compaction
+from raftd.server.storage import bodies
+from raftd.server.storage.bodies import BodyFile, BodyFileWriter
+from raftd.server.storage.incoming_snapshot import IncomingSnapshot
+from raftd.server.storage.snapshots import Snapshots
 
 
 @mutant("body file deleted while a snapshot needs it", Compaction, "_remove_older")

@@ -7,7 +7,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raftd.jobs.capacity import (
+from raftd.lab.sim.mutants.focus import SESSION_WORK, Focus
+from raftd.lab.sim.mutants.registry import mutant
+from raftd.protocol.schema.operations import Put
+from raftd.server.jobs.capacity import (
     abandoned_sets,
     admission,
     allowances,
@@ -19,15 +22,13 @@ from raftd.jobs.capacity import (
     memory_estimate,
     upkeep,
 )
-from raftd.jobs.capacity.allowances import Space
-from raftd.jobs.capacity.kept_data import Kept
-from raftd.jobs.capacity.request_costs import Cost
-from raftd.jobs.containers.kept_errors import KeptErrors
-from raftd.jobs.handlers import successors
-from raftd.jobs.state import Queue
-from raftd.lab.sim.mutants.focus import SESSION_WORK, Focus
-from raftd.lab.sim.mutants.registry import mutant
-from raftd.schema.operations import Put
+from raftd.server.jobs.capacity.allowances import Space
+from raftd.server.jobs.capacity.kept_data import Kept
+from raftd.server.jobs.capacity.request_costs import Cost
+from raftd.server.jobs.containers.idempotency_keys import IdempotencyKeys
+from raftd.server.jobs.containers.kept_errors import KeptErrors
+from raftd.server.jobs.handlers import successors
+from raftd.server.jobs.state import Queue
 
 _FULL_OF_KEYS = Focus({"client put": 40, **SESSION_WORK}, {"max_memory_bytes": 20_000})
 
@@ -52,6 +53,16 @@ def _kept_data_is_never_evicted(original: Any) -> Any:
 @mutant("borrowed memory is never returned", budgets, "_find_unused_memory", focus=_FULL_OF_KEYS)
 def _borrowed_memory_is_kept(original: Any) -> Any:
     return lambda queue, pool: original(queue, pool) and queue.space.limit_bytes // 2
+
+
+@mutant("chosen keys are evicted at once", IdempotencyKeys, "add", focus=_FULL_OF_KEYS)
+def _chosen_keys_are_evicted_at_once(original: Any) -> Any:
+    return lambda keys, key, used, is_protected=False: original(keys, key, used)
+
+
+@mutant("protected keys have no limit", IdempotencyKeys, "can_protect")
+def _protected_keys_have_no_limit(original: Any) -> Any:
+    return lambda *arguments: True
 
 
 @mutant("kept data has no limit on disk", budgets, "_list_excesses")

@@ -10,18 +10,18 @@ from raftd.client.core.connection import Link
 from raftd.client.core.pending_requests import Requests
 from raftd.client.core.reservations import Subscription
 from raftd.client.core.subscriptions import Subscriptions
-from raftd.jobs import reservations
-from raftd.jobs.handlers import request_deduplication, time_to_run
-from raftd.jobs.machine import StateMachine
-from raftd.jobs.model.session import ClientSession, ConnectionSession, Wait
-from raftd.jobs.sessions import clients, subscriptions, workers
 from raftd.lab.sim.mutants.focus import Focus
 from raftd.lab.sim.mutants.registry import mutant
-from raftd.node.gateway.silence import SilenceTimer
-from raftd.schema import commands as c
-from raftd.schema import operations as o
-from raftd.schema import replies as r
-from raftd.wire.client import AttachedHello
+from raftd.protocol.schema import commands as c
+from raftd.protocol.schema import operations as o
+from raftd.protocol.schema import replies as r
+from raftd.protocol.wire.client import AttachedHello
+from raftd.server.jobs import reservations
+from raftd.server.jobs.handlers import request_deduplication, time_to_run
+from raftd.server.jobs.machine import StateMachine
+from raftd.server.jobs.model.session import ClientSession, ConnectionSession, Wait
+from raftd.server.jobs.sessions import clients, subscriptions, workers
+from raftd.server.node.gateway.silence import SilenceTimer
 
 _ENDING = Focus(
     {"session put": 40, "session reserve": 40, "client reserve": 40, "session end worker": 30}

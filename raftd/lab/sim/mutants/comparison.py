@@ -6,13 +6,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raftd.jobs.state import Queue
 from raftd.lab.sim.mutants.focus import SESSION_WORK, Focus
 from raftd.lab.sim.mutants.registry import mutant
-from raftd.node.peers.comparison import digests, reports, verdict
 from raftd.raft.core import Raft
-from raftd.storage import store
-from raftd.storage.store import Store
+from raftd.server.jobs.state import Queue
+from raftd.server.node.peers.comparison import digests, reports, verdict
+from raftd.server.storage import store
+from raftd.server.storage.store import Store
 
 _EVENTS = {**SESSION_WORK, "client put": 40, "kill": 3, "scrub": 5}
 _SNAPSHOTS = {"snapshot_log_bytes": 5_000, "limits": {"snapshot_min_bytes": 0}}

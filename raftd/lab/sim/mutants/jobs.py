@@ -8,24 +8,24 @@ from typing import Any
 
 import msgspec
 
-from raftd.jobs import machine, placement, reservations
-from raftd.jobs.auth import permissions
-from raftd.jobs.containers.idempotency_keys import IdempotencyKeys
-from raftd.jobs.containers.sorted_pages import SortedPages
-from raftd.jobs.handlers import bulk_puts, operation_table
-from raftd.jobs.machine import StateMachine
-from raftd.jobs.model.job import JobState
-from raftd.jobs.model.session import ConnectionSession as JobSession
-from raftd.jobs.model.tube import Tube
-from raftd.jobs.policies import overflow_and_dead_letters
-from raftd.jobs.sessions import connections
-from raftd.jobs.state import Queue, TubeClaims
 from raftd.lab.sim.clients.session import GENERATED_OPERATIONS
 from raftd.lab.sim.mutants.focus import SESSION_WORK, Focus
 from raftd.lab.sim.mutants.registry import mutant
-from raftd.schema import commands as c
-from raftd.schema import operations as o
-from raftd.schema import replies as r
+from raftd.protocol.schema import commands as c
+from raftd.protocol.schema import operations as o
+from raftd.protocol.schema import replies as r
+from raftd.server.jobs import machine, placement, reservations
+from raftd.server.jobs.auth import permissions
+from raftd.server.jobs.containers.idempotency_keys import IdempotencyKeys
+from raftd.server.jobs.containers.sorted_pages import SortedPages
+from raftd.server.jobs.handlers import bulk_puts, operation_table
+from raftd.server.jobs.machine import StateMachine
+from raftd.server.jobs.model.job import JobState
+from raftd.server.jobs.model.session import ConnectionSession as JobSession
+from raftd.server.jobs.model.tube import Tube
+from raftd.server.jobs.policies import overflow_and_dead_letters
+from raftd.server.jobs.sessions import connections
+from raftd.server.jobs.state import Queue, TubeClaims
 
 
 @mutant("token not checked", permissions, "find_reserved_job")

@@ -1,4 +1,4 @@
-"""Mutants for `raftd.node`: sessions, gateways, reads and leader proposals."""
+"""Mutants for `raftd.server.node`: sessions, gateways, reads and leader proposals."""
 
 from __future__ import annotations
 
@@ -6,27 +6,27 @@ from typing import Any
 
 import msgspec
 
-from raftd.jobs.machine import StateMachine
 from raftd.lab.sim.mutants.focus import Focus, LastingFocus
 from raftd.lab.sim.mutants.registry import mutant
-from raftd.node.gateway.batches import Gateway
-from raftd.node.gateway.ordered_channel import OrderedChannel, Read
-from raftd.node.leader.forwards import ForwardProposals
-from raftd.node.leader.proposals import LeaderProposals
-from raftd.node.leader.schedules import ScheduleProposals
-from raftd.node.linearizable_reads import Reads
-from raftd.node.monitoring.job_events import JobEventBuffer
-from raftd.node.monitoring.lag import LagMonitor
-from raftd.node.node import Node
-from raftd.node.peers.admission import Admission
-from raftd.node.peers.rollback_detection import Positions
-from raftd.node.peers.slow_links import SlowLinks
-from raftd.node.replica import Replica
-from raftd.node.wall_clock import SystemClocks
+from raftd.protocol.schema import commands as c
+from raftd.protocol.wire.peer import Refusal
 from raftd.raft.messages import Entry, EntryKind
 from raftd.raft.ready import Ready
-from raftd.schema import commands as c
-from raftd.wire.peer import Refusal
+from raftd.server.jobs.machine import StateMachine
+from raftd.server.node.gateway.batches import Gateway
+from raftd.server.node.gateway.ordered_channel import OrderedChannel, Read
+from raftd.server.node.leader.forwards import ForwardProposals
+from raftd.server.node.leader.proposals import LeaderProposals
+from raftd.server.node.leader.schedules import ScheduleProposals
+from raftd.server.node.linearizable_reads import Reads
+from raftd.server.node.monitoring.job_events import JobEventBuffer
+from raftd.server.node.monitoring.lag import LagMonitor
+from raftd.server.node.node import Node
+from raftd.server.node.peers.admission import Admission
+from raftd.server.node.peers.rollback_detection import Positions
+from raftd.server.node.peers.slow_links import SlowLinks
+from raftd.server.node.replica import Replica
+from raftd.server.node.wall_clock import SystemClocks
 
 
 @mutant(

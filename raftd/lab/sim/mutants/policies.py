@@ -6,11 +6,17 @@ from typing import Any
 
 import msgspec
 
-from raftd.jobs import reservations
-from raftd.jobs.handlers import operation_table, schedules
-from raftd.jobs.model.job_events import JobEventKind
-from raftd.jobs.model.tube import Tube
-from raftd.jobs.policies import (
+from raftd.lab.sim.mutants.focus import SESSION_WORK, Focus
+from raftd.lab.sim.mutants.jobs import replace_transition
+from raftd.lab.sim.mutants.registry import disable_rule, mutant
+from raftd.protocol.schema import commands as c
+from raftd.protocol.schema.operations import Replay
+from raftd.protocol.wire import declarations
+from raftd.server.jobs import reservations
+from raftd.server.jobs.handlers import operation_table, schedules
+from raftd.server.jobs.model.job_events import JobEventKind
+from raftd.server.jobs.model.tube import Tube
+from raftd.server.jobs.policies import (
     job_expiry,
     overflow_and_dead_letters,
     policy_changes,
@@ -19,13 +25,7 @@ from raftd.jobs.policies import (
     tube_expiry,
     unique_keys,
 )
-from raftd.jobs.policies.retained_results import FinishedJobs
-from raftd.lab.sim.mutants.focus import SESSION_WORK, Focus
-from raftd.lab.sim.mutants.jobs import replace_transition
-from raftd.lab.sim.mutants.registry import disable_rule, mutant
-from raftd.schema import commands as c
-from raftd.schema.levels import LARGE_RESULTS_LEVEL
-from raftd.schema.operations import Replay
+from raftd.server.jobs.policies.retained_results import FinishedJobs
 
 
 @mutant("maximum number of attempts ignored", retries, "job_failed")
@@ -264,10 +264,18 @@ def _unique_key_freed_by_any_reservation(original: Any) -> Any:
     "result of a finished job never expires",
     FinishedJobs,
     "find",
-    focus=Focus(SESSION_WORK, {"level": LARGE_RESULTS_LEVEL}, "retain_ms"),
+    focus=Focus(SESSION_WORK, policy="retain_ms"),
 )
 def _result_of_a_finished_job_never_expires(original: Any) -> Any:
     return lambda self, id, now_ms: self.jobs.get(id)
+
+
+disable_rule("results discarded by default", "keeps_results", Focus(SESSION_WORK))
+
+
+@mutant("default result displaces other data", FinishedJobs, "add", focus=Focus(SESSION_WORK))
+def _default_result_displaces_other_data(original: Any) -> Any:
+    return lambda self, id, job, *owner: original(self, id, job._replace(is_default=False), *owner)
 
 
 @mutant("id limit of a replay ignored", operation_table, "TRANSITIONS")
@@ -302,3 +310,28 @@ def _occurrence_put_by_each_leader(original: Any) -> Any:
         original(machine, command)
 
     return tick
+
+
+@mutant("default burst added to the rate", reservations, "_stretch")
+def _default_burst_added_to_the_rate(original: Any) -> Any:
+    return lambda token_us: token_us
+
+
+@mutant("default burst makes up for no delay", reservations, "_SLACK_US")
+def _default_burst_makes_up_for_no_delay(original: Any) -> Any:
+    return 0
+
+
+@mutant("removed option stays in force", declarations, "_find_changed")
+def _removed_option_stays_in_force(original: Any) -> Any:
+    return lambda old, new: original(old, new) & {*new.options}
+
+
+@mutant("override forgets the declaration", policy_changes, "_update_declaration")
+def _override_forgets_the_declaration(original: Any) -> Any:
+    return lambda queue, change: original(queue, msgspec.structs.replace(change, is_override=False))
+
+
+@mutant("replaced policy keeps its declaration", policy_changes, "_update_declaration")
+def _replaced_policy_keeps_its_declaration(original: Any) -> Any:
+    return lambda queue, change: change.declaration and original(queue, change)

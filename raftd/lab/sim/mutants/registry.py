@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from raftd.jobs import state
-from raftd.jobs.levels.rules import Rules
 from raftd.lab.sim.mutants.focus import Focus, LastingFocus
+from raftd.server.jobs import state
+from raftd.server.jobs.levels.rules import Rules
 
 #: Returns the replacement for an attribute, given its original value.
 Make = Callable[[Any], Any]

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.jobs.containers.schedule_table import Schedules
-from raftd.jobs.handlers import idle_periods, schedules
 from raftd.lab.sim.mutants.focus import Focus
 from raftd.lab.sim.mutants.registry import disable_rule, mutant
-from raftd.schema.commands import Tick
-from raftd.schema.operations import Plan
+from raftd.protocol.schema.commands import Tick
+from raftd.protocol.schema.operations import Plan
+from raftd.server.jobs.containers.schedule_table import Schedules
+from raftd.server.jobs.handlers import idle_periods, schedules
 
 _SCHEDULING = Focus({"session schedule": 150, "session put": 40})
 _OUTAGES = Focus(

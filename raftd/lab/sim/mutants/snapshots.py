@@ -6,13 +6,13 @@ from typing import Any
 
 import msgspec
 
-from raftd.jobs.containers.timers import Kind
-from raftd.jobs.machine import StateMachine
-from raftd.jobs.model.session import ClientSession
-from raftd.jobs.model.session import ConnectionSession as JobSession
-from raftd.jobs.snapshot.read import Loader
 from raftd.lab.sim.mutants.focus import Focus
 from raftd.lab.sim.mutants.registry import mutant
+from raftd.server.jobs.containers.timers import Kind
+from raftd.server.jobs.machine import StateMachine
+from raftd.server.jobs.model.session import ClientSession
+from raftd.server.jobs.model.session import ConnectionSession as JobSession
+from raftd.server.jobs.snapshot.read import Loader
 
 _FREQUENT_SNAPSHOTS = {
     "snapshot_log_bytes": 500,

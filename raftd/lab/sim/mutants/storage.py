@@ -1,4 +1,4 @@
-"""Mutants for `raftd.storage` and the simulated disk."""
+"""Mutants for `raftd.server.storage` and the simulated disk."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ import msgspec
 from raftd.lab.sim.environment.disk import MemoryFile, MemoryFileSystem
 from raftd.lab.sim.mutants.focus import Focus
 from raftd.lab.sim.mutants.registry import mutant
-from raftd.node.bodies.leader_check import LeaderCheck
-from raftd.node.snapshots.compaction import Compaction
-from raftd.node.snapshots.damaged_files import DamagedFiles
-from raftd.node.snapshots.disk_space import DiskSpaceMonitor
-from raftd.node.snapshots.timing import SnapshotTiming
 from raftd.raft.disk import Room
 from raftd.raft.follower import Follower
 from raftd.raft.leadership_transfer import Leadership
 from raftd.raft.messages import AppendEntries, Snapshot
 from raftd.raft.ready import HardState, Persist
-from raftd.storage.incoming_snapshot import IncomingSnapshot
-from raftd.storage.recovered_log import RecoveredLog
-from raftd.storage.snapshots import Snapshots, snapshot_path
-from raftd.storage.store import Store
-from raftd.storage.vote import Identity, LogEnd, VoteFile
+from raftd.server.node.bodies.leader_check import LeaderCheck
+from raftd.server.node.snapshots.compaction import Compaction
+from raftd.server.node.snapshots.damaged_files import DamagedFiles
+from raftd.server.node.snapshots.disk_space import DiskSpaceMonitor
+from raftd.server.node.snapshots.timing import SnapshotTiming
+from raftd.server.storage.incoming_snapshot import IncomingSnapshot
+from raftd.server.storage.recovered_log import RecoveredLog
+from raftd.server.storage.snapshots import Snapshots, snapshot_path
+from raftd.server.storage.store import Store
+from raftd.server.storage.vote import Identity, LogEnd, VoteFile
 
 
 @mutant("ack before fsync", Store, "_enqueue")

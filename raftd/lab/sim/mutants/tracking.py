@@ -6,30 +6,36 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raftd.jobs import placement, reservations
-from raftd.jobs.capacity import budgets, framework_results
-from raftd.jobs.containers.job_records import JobRecords
-from raftd.jobs.containers.timers import Kind
-from raftd.jobs.handlers import operation_table
-from raftd.jobs.model.job import Job
-from raftd.jobs.model.job_events import JobEventKind
-from raftd.jobs.model.session import AnySession, Wait
-from raftd.jobs.policies import failures, job_expiry, records, retries
-from raftd.jobs.policies.failures import Cause
-from raftd.jobs.sessions import reachability
-from raftd.jobs.state import Queue
-from raftd.jobs.tracking import attempts, history, search
-from raftd.jobs.tracking.departures import Departure, Endings
-from raftd.jobs.tracking.job_details import DetailsTable, LinkKeysTable
 from raftd.lab.sim.mutants.focus import SESSION_WORK, Focus
 from raftd.lab.sim.mutants.jobs import replace_transition
 from raftd.lab.sim.mutants.registry import disable_rule, mutant
-from raftd.node.gateway.job_waits import JobWaits
-from raftd.node.leader.reachability import ReachabilityProposals
-from raftd.node.monitoring.job_events import JobEventBuffer
-from raftd.schema import operations as o
+from raftd.protocol.schema import operations as o
+from raftd.server.jobs import placement, reservations
+from raftd.server.jobs.capacity import budgets, framework_results
+from raftd.server.jobs.containers.job_records import JobRecords
+from raftd.server.jobs.containers.timers import Kind
+from raftd.server.jobs.handlers import operation_table
+from raftd.server.jobs.model.job import Job
+from raftd.server.jobs.model.job_events import JobEventKind
+from raftd.server.jobs.model.session import AnySession, Wait
+from raftd.server.jobs.policies import failures, job_expiry, records, retries
+from raftd.server.jobs.policies.failures import Cause
+from raftd.server.jobs.sessions import reachability
+from raftd.server.jobs.state import Queue
+from raftd.server.jobs.tracking import attempts, history, search
+from raftd.server.jobs.tracking.departures import Departure, Endings
+from raftd.server.jobs.tracking.job_details import (
+    AttemptState,
+    DetailsTable,
+    LinkKeysTable,
+    TraitsTable,
+)
+from raftd.server.node.gateway.job_waits import JobWaits
+from raftd.server.node.leader.reachability import ReachabilityProposals
+from raftd.server.node.monitoring.job_events import JobEventBuffer
 
 _RECORDS = Focus({"session put value": 40, "session wait for value": 80})
+_STARTED_JOBS = Focus({"session put": 100, "session subscribe": 30, "session start": 150})
 _EVICTED_RECORDS = Focus({"session put": 100, **_RECORDS.events}, {"max_memory_bytes": 20_000})
 
 
@@ -39,12 +45,17 @@ def _touch_restarts_the_time_limit(original: Any) -> Any:
         for id, _ in operation.jobs:
             attempt = queue.tracking.attempts.get(id)
             if attempt is not None and attempt.limit_ms:
-                queue.timers.remove((attempt.limit_ms, Kind.TIME_LIMIT, id))
-                attempt.limit_ms = 0
+                queue.timers.remove((attempt.end_ms, Kind.TIME_LIMIT, id))
+                attempt.limit_ms = attempt.stop_ms = 0
                 attempts.start_time_limit(queue, queue.jobs[id])
         return original(queue, session, operation)
 
     return replace_transition(original, touch, o.Touch)
+
+
+@mutant("retry starts during the stop time", AttemptState, "end_ms", focus=_STARTED_JOBS)
+def _retry_starts_during_the_stop_time(original: Any) -> Any:
+    return property(lambda self: self.limit_ms)
 
 
 @mutant("time limit includes prefetching", Wait, "starts_next_job")
@@ -94,6 +105,11 @@ def _dead_letter_loses_its_headers(original: Any) -> Any:
 @mutant("headers not stored", DetailsTable, "to_row")
 def _headers_not_stored(original: Any) -> Any:
     return lambda self, put: original(self, put) if put.time_limit_ms else None
+
+
+@mutant("traits not stored", TraitsTable, "to_row")
+def _traits_not_stored(original: Any) -> Any:
+    return lambda self, put: None
 
 
 @mutant("notice of a stopped job not stored", LinkKeysTable, "job_stopped", focus=_RECORDS)

@@ -7,20 +7,27 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raftd.jobs import reservations
-from raftd.jobs.containers.side_tables import SideTables
-from raftd.jobs.handlers import checkpoints, operation_table, parent_closing, puts, unique_puts
-from raftd.jobs.model.group_data import GroupRules
-from raftd.jobs.model.job import Job
-from raftd.jobs.policies import failures
-from raftd.jobs.sessions import waits
-from raftd.jobs.state import Queue
-from raftd.jobs.workflows import groups, parents_and_replacements, suspensions, turns
-from raftd.jobs.workflows.journals import Journals
 from raftd.lab.sim.mutants.focus import Focus
 from raftd.lab.sim.mutants.jobs import replace_transition
 from raftd.lab.sim.mutants.registry import disable_rule, mutant
-from raftd.schema import operations as o
+from raftd.protocol.schema import operations as o
+from raftd.server.jobs import reservations
+from raftd.server.jobs.containers.side_tables import SideTables
+from raftd.server.jobs.handlers import (
+    checkpoints,
+    operation_table,
+    parent_closing,
+    puts,
+    successors,
+    unique_puts,
+)
+from raftd.server.jobs.model.group_data import GroupRules
+from raftd.server.jobs.model.job import Job
+from raftd.server.jobs.policies import failures, unique_keys
+from raftd.server.jobs.sessions import waits
+from raftd.server.jobs.state import Queue
+from raftd.server.jobs.workflows import groups, parents_and_replacements, suspensions, turns
+from raftd.server.jobs.workflows.journals import Journals
 
 _WORKFLOWS = Focus({"session workflow": 300, "session reserve": 150, "session finish": 100})
 _IMPORTS = Focus({"session import": 100, **_WORKFLOWS.events})
@@ -213,6 +220,22 @@ def _successors_put_after_a_lost_reservation(original: Any) -> Any:
         return reply
 
     return replace_transition(original, delete_and_put, o.DeleteAndPut)
+
+
+@mutant("successor shares a unique key with another job", successors, "find_unique_job")
+def _successor_shares_a_unique_key(original: Any) -> Any:
+    return lambda queue, tube, key: None
+
+
+@mutant("successor loses the key of its job", unique_keys, "free_unique_key")
+def _successor_loses_the_key_of_its_job(original: Any) -> Any:
+    def free_unique_key(queue: Queue, job: Any, **options: Any) -> None:
+        holder = queue.policies.unique.get((job.tube.name, queue.policy_record(job).unique))
+        original(queue, job, **options)
+        if holder is not None and not queue.policy_record(job).dead_reason:
+            original(queue, holder)
+
+    return free_unique_key
 
 
 # -- checkpoints --------------------------------------------------------------------------------

@@ -17,10 +17,10 @@ from redis import ConnectionError as RedisError
 from redis import Redis
 
 from raftd.client import Client
-from raftd.client.admin_connection import AdminConnection
-from raftd.errors import LocalError
+from raftd.common.errors import LocalError
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.wire import client as w
 from raftd.testing.local_cluster import LocalCluster, free_ports, wait_for
-from raftd.wire import client as w
 from tests.clusters.frameworks.harness import kill
 from tests.packages.client.harness import url
 from tests.protocols.languages.harness import HTTP_WORKER
@@ -72,7 +72,7 @@ def _celery(pool, imports):
 POOLS = ("prefork", "solo", "threads", "gevent")
 WORKERS = {
     "work-threads": _work(f"{_PACKAGE}.handlers:handle"),
-    "work-asyncio": _work(f"{_PACKAGE}.handlers:handle_async --threads 1"),
+    "work-asyncio": _work(f"{_PACKAGE}.handlers:handle_async --concurrency 1"),
     "work-command": _work("--exec {programs}/command.sh"),
     **{
         f"loop-{client}": Worker("loops", f"{_PACKAGE}.loops {client}", _LOOPS)
@@ -270,7 +270,7 @@ class Cell:
         assert not {error.job for error in self._queue.errors(self._tube)} & set(self._healthy)
         with AdminConnection(self._servers.cluster.address(1, "client"), WAIT_S) as connection:
             for id in self._healthy:
-                history = connection.send_request(w.HistoryRequest(0, id)).reply
+                history = connection.send_request(w.JobEventsRequest(0, id)).reply
                 events = [event.what for event in history.events]
                 assert events[-1] == "deleted", events
                 assert not _FAILURES & set(events), events

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from raftd.client import Client
-from raftd.errors import LocalError
+from raftd.common.errors import LocalError
 from raftd.testing.local_cluster import wait_for
 from tests.clusters.frameworks.harness import WAIT_S, kill
 from tests.clusters.frameworks.users import add_application
@@ -36,7 +36,7 @@ def _celery(pool):
 
 WORKERS = {
     "work": WorkerKind(
-        "worker", "handlers", f"raftd work {{tube}}={{module}}:work --threads {CONCURRENCY}"
+        "worker", "handlers", f"raftd work {{tube}}={{module}}:work -j {CONCURRENCY}"
     ),
     "celery-prefork": _celery("prefork"),
     "celery-threads": _celery("threads"),
@@ -49,7 +49,7 @@ WORKERS = {
         f"taskiq worker {{module}}:broker --workers 1 --max-async-tasks {CONCURRENCY}",
     ),
     "django": WorkerKind(
-        "django", "django_app", f"django raftd_worker --settings {{module}} --threads {CONCURRENCY}"
+        "django", "django_app", f"django raftd_worker --settings {{module}} -j {CONCURRENCY}"
     ),
 }
 

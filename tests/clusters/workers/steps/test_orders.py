@@ -15,7 +15,7 @@ from random import Random
 import pytest
 
 from raftd.client import Client
-from raftd.pki.authority import new_client, save
+from raftd.server.pki.authority import new_client, save
 from raftd.testing.local_cluster import LocalNode, wait_for
 from tests.clusters.frameworks.harness import kill
 from tests.clusters.secure import CLUSTER, SecureCluster

@@ -51,10 +51,10 @@ def _loop(arguments):
 
 
 KINDS = {
-    "work-threads": Kind(_extend("work-threads", "--threads 2"), OTHER_THREAD, inf),
-    "work-asyncio": Kind(_extend("work-asyncio", "--threads 2"), OTHER_THREAD, inf),
-    "work-command": Kind(_extend("work-command", "--threads 2"), OTHER_PROCESS, inf),
-    "django": Kind(_extend("django", "--threads 2"), OTHER_THREAD, inf),
+    "work-threads": Kind(_extend("work-threads", "--concurrency 2"), OTHER_THREAD, inf),
+    "work-asyncio": Kind(_extend("work-asyncio", "--concurrency 2"), OTHER_THREAD, inf),
+    "work-command": Kind(_extend("work-command", "--concurrency 2"), OTHER_PROCESS, inf),
+    "django": Kind(_extend("django", "--concurrency 2"), OTHER_THREAD, inf),
     "blocking": Kind(_loop("blocking"), OTHER_THREAD, None),
     "blocking-limit10": Kind(_loop("blocking 10"), OTHER_THREAD, 10),
     "blocking-ttr12": Kind(_loop("blocking inf"), OTHER_THREAD, inf, ttr_s=12),

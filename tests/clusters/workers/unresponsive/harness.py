@@ -20,10 +20,10 @@ from pathlib import Path
 import pytest
 
 from raftd.client import Client
-from raftd.client.admin_connection import AdminConnection
-from raftd.errors import LocalError
+from raftd.common.errors import LocalError
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.wire.client import JobEventsRequest
 from raftd.testing.local_cluster import wait_for
-from raftd.wire.client import HistoryRequest
 from tests.clusters.membership.statefulset import ISOLATED, run
 from tests.clusters.secure import SecureCluster
 from tests.clusters.workers.unresponsive.cells import KINDS, Cell, Observation
@@ -154,7 +154,7 @@ class Absentee:
         return not (self._queue.peek(self._first) or self._queue.peek(self._second))
 
     def observe(self, connection, event_s, event_end_s):
-        events = connection.send_request(HistoryRequest(0, self._first)).reply.events
+        events = connection.send_request(JobEventsRequest(0, self._first)).reply.events
         ends = (event for event in events if event.what not in ("put", "reserved", "touched"))
         end = next(ends, None)
         return Observation(

@@ -61,7 +61,7 @@ new Client().work("mill.node", async () => {{
 #: Each worker has room for a second start of its job.
 WORKERS = {
     "celery": "celery -A handlers worker --concurrency 2 --without-mingle --without-gossip",
-    "work": "raftd work mill.work=handlers:run --threads 2",
+    "work": "raftd work mill.work=handlers:run --concurrency 2",
     "node": "node worker.cjs",
 }
 

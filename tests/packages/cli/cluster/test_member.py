@@ -11,9 +11,9 @@ from click.testing import CliRunner
 from raftd.cli.cluster import member
 from raftd.cli.main import main
 from raftd.cli.support.cluster_options import ClusterClient
-from raftd.errors import LoginFailed
+from raftd.common.errors import LoginFailed
+from raftd.protocol.wire.client import Done, Members
 from raftd.raft.messages import Configuration
-from raftd.wire.client import Done, Members
 
 CONFIG = "cluster: demo\ndata: d\nnodes: {1: {host: 127.0.0.1, peer: 7, client: 8}}\n"
 TLS = "tls: {ca: own/ca.pem, certificate: own/node.pem, key: own/node.key}\n"

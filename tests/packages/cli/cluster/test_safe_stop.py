@@ -13,11 +13,11 @@ import pytest
 from raftd.cli.cluster import safe_stop
 from raftd.cli.cluster.safe_stop import SafeStop
 from raftd.cli.cluster.status import DetailedStatus
-from raftd.errors import NodeNotResponding
-from raftd.pki.authority import create_revocation_list, new_client, write
+from raftd.common.errors import NodeNotResponding
+from raftd.protocol.wire.client import Members, Status
 from raftd.raft.messages import Configuration
-from raftd.server.context import ServerContext
-from raftd.wire.client import Members, Status
+from raftd.server.listeners.context import ServerContext
+from raftd.server.pki.authority import create_revocation_list, new_client, write
 from tests.clusters.secure import CLUSTER, SecureCluster
 from tests.packages.cli.harness import RAFTD, run
 
@@ -117,7 +117,7 @@ def test_intent_expires(monkeypatch):
     context = ServerContext()
     context.stop_intent = "stopping"
     assert context.stop_intent == "stopping"
-    monkeypatch.setattr("raftd.server.context.STOP_INTENT_S", 0)
+    monkeypatch.setattr("raftd.server.listeners.context.STOP_INTENT_S", 0)
     context.stop_intent = "stopping"
     assert context.stop_intent == ""
 

@@ -12,11 +12,10 @@ from msgspec.structs import replace
 
 from raftd.cli.cluster import scrub
 from raftd.cli.support.cluster_options import ClusterClient
-from raftd.errors import NodeUnreachable, NoReply
-from raftd.raft.admin_results import AdminOutcome
+from raftd.common.errors import NodeUnreachable, NoReply
+from raftd.protocol.wire import client as w
 from raftd.raft.messages import Configuration, MemberAddress
-from raftd.wire import client as w
-from tests.packages.backups.harness import invoke
+from tests.packages.server.backups.harness import invoke
 
 CLEAN = w.ScrubStatus(False, 5_000, 5_000, 0, 0, 0, 0, [])
 RUNNING = replace(CLEAN, is_running=True, read_bytes=100)
@@ -27,10 +26,14 @@ MEMBERS = w.Members("t", 1, True, Configuration(b"ours", (1, 2), (), (3,), ADDRE
 class Member:
     """A node that gives `replies` to scrub requests, and then repeats the last one."""
 
-    def __init__(self, node: int, *replies: object, cluster_id: bytes = b"ours") -> None:
+    def __init__(
+        self, node: int, *replies: object, cluster_id: bytes = b"ours", version: str = "0.8.0"
+    ) -> None:
         self.starts = 0
         fields = dict.fromkeys(w.Status.__struct_fields__)
-        self._status = w.Status(**fields | {"node": node, "cluster_id": cluster_id})
+        self._status = w.Status(
+            **fields | {"node": node, "cluster_id": cluster_id, "version": version}
+        )
         self._replies = chain(replies, repeat(replies[-1]))
 
     def send_request(self, request: w.Request) -> w.Answer:
@@ -77,7 +80,7 @@ def test_all_members_are_started_once_and_reported(hosts):
     ("member", "error"),
     [
         (None, "host2:1: connection refused"),
-        (Member(2, w.Failed(AdminOutcome.INVALID, "unsupported request 41")), "upgrade it"),
+        (Member(2, CLEAN, version="0.7.0"), "upgrade every node to 0.8.0 first"),
         (Member(2, RUNNING, NoReply("timed out")), "timed out"),
         (Member(2, RUNNING), "no progress for 60 s"),
         (Member(2, CLEAN, cluster_id=b"theirs"), "add its address to --url"),

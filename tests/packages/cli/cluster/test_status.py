@@ -8,11 +8,10 @@ import msgspec
 import pytest
 
 from raftd.cli.cluster import status
-from raftd.errors import NoReply
-from raftd.raft.admin_results import AdminOutcome
-from raftd.wire.client import Failed, SnapshotFailures
+from raftd.common.errors import NoReply
+from raftd.protocol.wire.client import SnapshotFailures
 from tests.packages.cli.cluster.harness import render_table
-from tests.packages.wire.harness import STATUS
+from tests.packages.protocol.wire.harness import STATUS
 
 ADDRESS = ("127.0.0.1", 11301)
 
@@ -22,7 +21,6 @@ ADDRESS = ("127.0.0.1", 11301)
     [
         (SnapshotFailures(3, 65_000), 3, 65.0, True),
         (SnapshotFailures(3, 0), 3, 0.0, False),
-        (Failed(AdminOutcome.INVALID, "an older node"), None, None, False),
     ],
 )
 def test_failed_snapshots_are_in_the_table_and_in_json(reply, count, failing_s, has_remark):
@@ -76,19 +74,31 @@ def test_json_names_the_items_of_arrays():
     counts = {"ready": 1, "reserved": 2, "delayed": 3, "buried": 4, "blocked": 5}
     assert fields["job_counts"] == counts
     assert fields["gateway_list"] == [{"node": 7, "incarnation": 5, "is_open": True, "clients": 9}]
-    assert (fields["jobs"], fields["gateways"]) == ((1, 2, 3, 4), [(7, 5, True, 9)])
+    assert not fields.keys() & {"jobs", "gateways"}
 
 
-def test_status_of_a_node_with_feature_level_1_can_be_read():
-    fields = msgspec.structs.astuple(STATUS)[:26]
-    node_status = msgspec.convert([40, *fields], type(STATUS))
-    assert (node_status.clock_ahead_ms, node_status.is_insecure) == (None, False)
+def connect_to_version(version):
+    """Return a connection to a node with this version, in a cluster that has just been created."""
+    reply = msgspec.structs.replace(STATUS, version=version, feature_level=0)
+    return SimpleNamespace(send_request=lambda request: SimpleNamespace(reply=reply))
+
+
+@pytest.mark.parametrize("version", ["0.8.0", "0.10.0", "1.0.0rc1"])
+def test_supported_node_is_shown_at_any_level_of_its_cluster(version):
+    assert status.request_status(connect_to_version(version)).version == version
+
+
+def test_older_node_is_reported_with_the_way_to_upgrade_it():
+    with pytest.raises(status.UnsupportedVersion, match=r"node 1 is older .* to 0\.8\.0 first"):
+        status.request_status(connect_to_version("0.7.0"))
 
 
 def test_config_shows_new_members_and_omits_removed_nodes(monkeypatch):
     running, failed, removed, added = (("127.0.0.1", port) for port in range(1, 5))
-    replies = {running: status._with_failures(STATUS, None)}
-    monkeypatch.setattr(status, "_find_members", lambda *_: [running, failed, added])
+    replies = {running: status._with_failures(STATUS, SnapshotFailures(0, 0))}
+    monkeypatch.setattr(
+        status, "_find_members", lambda *_: {STATUS.node: running, 8: failed, 9: added}
+    )
     monkeypatch.setattr(
         status,
         "request_statuses",
@@ -106,8 +116,8 @@ def test_lagging_node_is_reported():
 
 def test_node_that_replays_its_log_is_reported():
     replaying = msgspec.structs.replace(STATUS, commit_index=58_000, applied_index=4_000)
-    assert "replaying its log" in render_table(status._with_failures(replaying, None))
-    assert "replaying" not in render_table(status._with_failures(STATUS, None))
+    assert "replaying its log" in render_table(replaying)
+    assert "replaying" not in render_table(STATUS)
 
 
 def test_diverged_and_disputed_states_are_reported():

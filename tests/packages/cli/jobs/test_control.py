@@ -12,7 +12,7 @@ import pytest
 
 from raftd.cli.support.job_output import format_duration, format_progress
 from raftd.client import Client
-from raftd.client.errors import NotAuthorized, Refused
+from raftd.client.errors import NotAuthorized
 from raftd.testing.local_cluster import free_ports, wait_for
 
 ESCAPE = "\x1b[2J"
@@ -93,9 +93,8 @@ def test_put_waits_for_the_result(raftd, queue, tube):
     assert raftd(f"wait {id}").stdout_bytes == b"\0\xffresult"
 
 
-@pytest.mark.parametrize(("call", "error"), [("stats", NotAuthorized), ("wait", Refused)])
-def test_put_creates_no_job_if_it_could_not_wait(raftd, queue, tube, monkeypatch, call, error):
-    monkeypatch.setattr(Client, call, Mock(side_effect=error("rejected")))
+def test_put_creates_no_job_if_it_could_not_wait(raftd, queue, tube, monkeypatch):
+    monkeypatch.setattr(Client, "stats", Mock(side_effect=NotAuthorized("rejected")))
     assert raftd(f"put {tube} a --wait", 1).stderr == "raftd: rejected\n"
     assert queue.peek_next(tube) is None
 
@@ -106,7 +105,7 @@ def test_exit_status_of_wait_gives_the_outcome(raftd, queue, tube):
     queue.reserve(tube).dead_letter(f"no route{ESCAPE}")
     queue.cancel(cancelled)
     queue.delete(removed)
-    assert raftd(f"wait {done}").output == f"job {done} is done, and has no stored result\n"
+    assert raftd(f"wait {done}").output == f"job {done} is done, and has returned nothing\n"
     assert raftd(f"wait {dead}", 3).stderr.endswith("is dead: no route?[2J\n")
     assert "was cancelled" in raftd(f"wait {cancelled}", 4).stderr
     assert "has expired" in raftd(f"put {tube} e --ttl 0.01 --wait", 5).stderr
@@ -119,10 +118,10 @@ def test_wait_reports_that_a_result_is_gone(raftd, queue, tube):
     raftd(f"tube set {tube} retain_s=0.05")
     id = queue.put(tube, "a")
     queue.reserve(tube).delete(b"result")
-    wait_for(lambda: not queue.wait(id).body, 20)
-    result = raftd(f"wait {id}")
+    wait_for(lambda: queue.wait(id).result_gone, 20)
+    result = raftd(f"wait {id}", status=7)
     assert result.stdout == ""
-    assert result.stderr.startswith(f"raftd: job {id} is done, but the result is gone: ")
+    assert result.stderr.startswith(f"raftd: job {id} is done, but the result has expired")
 
 
 def test_cancel_continues_after_an_unknown_job(raftd, queue, tube):

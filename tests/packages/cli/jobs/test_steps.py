@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from raftd.moving.export import export_lines
-from raftd.moving.tally import MoveTally
 from raftd.tasks import App, Signal, step_sync
 from raftd.testing import run_tasks
 from tests.packages.client.harness import url
@@ -36,10 +34,3 @@ def test_job_shows_its_steps_and_receives_a_signal(raftd, cluster, tube):
     run_tasks(app.url, app, raise_errors=False)
     report = " ".join(raftd(f"job {id}").output.split())
     assert all(text in report for text in ("approval wait received", "ship step failed"))
-
-
-def test_job_with_checkpoints_is_exported_as_buried(cluster, queue, tube):
-    start_order(cluster, tube)
-    *_, line = export_lines(queue, [f"{tube}.order"], tally := MoveTally(print, print))
-    assert line.buried
-    assert any("a kick repeats its steps" in loss for loss in tally.losses)

@@ -13,11 +13,15 @@ def words(result):
 
 
 def test_groups_are_put_limited_and_listed(raftd, queue, tube):
-    Path("tubes.yaml").write_text(f"{tube}: {{ordered: true, on_dead: hold, group_concurrency: 1}}")
+    Path("tubes.yaml").write_text(f"{tube}: {{ordered: true, group_concurrency: 1}}")
     raftd("tube apply tubes.yaml")
     shown = words(raftd(f"tube show {tube}"))
     assert shown.endswith("group_concurrency: 1 ordered: true on_dead: hold")
-    assert "requires ordered" in raftd(f"tube set {tube} --update ordered=false", 1).stderr
+    assert "requires ordered" in raftd(f"tube set {tube} ordered=false on_dead=hold", 1).stderr
+    assert "removed: on_dead: hold" in words(raftd(f"tube set {tube} ordered=false"))
+    raftd(f"tube set {tube} ordered=true on_dead=continue")
+    assert words(raftd(f"tube set {tube} group_concurrency=1")).endswith("on_dead: continue")
+    raftd("tube apply tubes.yaml")
     assert "has no groups" in raftd(f"tube groups {tube}").stderr
     Path("lines").write_text("a\nb\nc\n")
     first, second, _ = raftd(f"put {tube} --lines lines --group g{ESCAPE}").stdout.split()

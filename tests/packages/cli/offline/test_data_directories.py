@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftd.backups.recover import create_new_cluster
-from raftd.backups.restore import restore
 from raftd.raft.messages import MemberAddress
-from raftd.storage.filesystem import RealFileSystem
-from raftd.storage.vote import LogEnd, VoteFile
+from raftd.server.backups.recover import create_new_cluster
+from raftd.server.backups.restore import restore
+from raftd.server.storage.filesystem import RealFileSystem
+from raftd.server.storage.vote import LogEnd, VoteFile
 from raftd.testing.local_cluster import free_ports, wait_for
 from tests.clusters.harness import ProcessCluster
 from tests.packages.cli.harness import RAFTD, run
@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.slow]
 
 @pytest.fixture(scope="module")
 def stopped_node(tmp_path_factory):
-    """Return the directory of a stopped node with four jobs, their history and a backup."""
+    """Return the directory of a stopped node with four jobs, their events and a backup."""
     directory = tmp_path_factory.mktemp("lived")
     with ProcessCluster(directory, 1) as cluster:
         cluster.leader()
@@ -112,7 +112,7 @@ def test_log_dump_prints_text_or_json_with_filters(stopped_node):
         json.loads(line)
         for line in run("log", "dump", *config_option(stopped_node), "--json").stdout.splitlines()
     ]
-    assert [entry["index"] for entry in entries] == list(range(1, len(entries) + 1))
+    assert [entry["entry"] for entry in entries] == list(range(1, len(entries) + 1))
     assert {"config", "settings", "open-gateway", "features", "batch"} <= {
         entry["kind"] for entry in entries
     }
@@ -131,15 +131,15 @@ def test_log_dump_prints_text_or_json_with_filters(stopped_node):
             "log", "dump", *config_option(stopped_node), "--json", "--job", "1"
         ).stdout.splitlines()
     ]
-    assert [entry["data"]["commands"][0]["type"] for entry in job_entries] == [
-        "Release",
-        "Touch",
-        "Delete",
+    assert [entry["data"]["commands"][0]["command"] for entry in job_entries] == [
+        "release",
+        "touch",
+        "delete",
     ]
     selected = run(
         "log", "dump", *config_option(stopped_node), "--json", "--from", "2", "--to", "4"
     ).stdout.splitlines()
-    assert [json.loads(line)["index"] for line in selected] == [2, 3, 4]
+    assert [json.loads(line)["entry"] for line in selected] == [2, 3, 4]
     kinds = run(
         "log", "dump", *config_option(stopped_node), "--json", "--kind", "features"
     ).stdout.splitlines()
@@ -214,8 +214,10 @@ def test_log_dump_can_select_puts_by_tube(stopped_node):
     lines = run(
         "log", "dump", *config_option(stopped_node), "--json", "--tube", "emails"
     ).stdout.splitlines()
-    types = [command["type"] for line in lines for command in json.loads(line)["data"]["commands"]]
-    assert types.count("Put") == 4
+    types = [
+        command["command"] for line in lines for command in json.loads(line)["data"]["commands"]
+    ]
+    assert types.count("put") == 4
 
 
 def test_closed_pipe_is_not_an_error(stopped_node):
@@ -236,7 +238,7 @@ def list_events(*arguments: str) -> list[str]:
     return [json.loads(line)["what"] for line in run(*arguments, "--json").stdout.splitlines()]
 
 
-def test_job_prints_the_history_of_a_job(stopped_node):
+def test_job_prints_the_events_of_a_job(stopped_node):
     events = list_events("job", "1", *config_option(stopped_node))
     prefixes = [
         "put by client",
@@ -265,7 +267,7 @@ def test_job_prints_the_history_of_a_job(stopped_node):
     assert "has no events for job 99" in unknown.stderr
 
 
-def test_job_history_starts_with_the_snapshot_after_compaction(tmp_path):
+def test_job_events_start_with_the_snapshot_after_compaction(tmp_path):
     with ProcessCluster(tmp_path, 1, snapshot_log_bytes=1 << 20) as cluster:
         client = cluster.client(1)
         kept = client.put(b"kept")
@@ -467,16 +469,14 @@ def test_errors_of_backup_and_restore(stopped_node, tmp_path):
         "backup", str(stopped_node / "backup"), "--directory", str(stopped_node / "data/1")
     )
     assert (repeated.returncode, "already exists" in repeated.stderr) == (1, True)
-    unreachable = run(
-        "backup", str(tmp_path / "file"), "--endpoint", f"127.0.0.1:{free_ports(1)[0]}"
-    )
+    unreachable = run("backup", str(tmp_path / "file"), "--url", f"127.0.0.1:{free_ports(1)[0]}")
     assert (unreachable.returncode, "no node is reachable: 127.0.0.1:" in unreachable.stderr) == (
         1,
         True,
     )
     missing_backup = run("restore", str(tmp_path / "none"), "--data", str(tmp_path / "new"))
     assert (missing_backup.returncode, "does not exist" in missing_backup.stderr) == (1, True)
-    both = run("backup", str(tmp_path / "file"), "--directory", "x", "--endpoint", "127.0.0.1:1")
+    both = run("backup", str(tmp_path / "file"), "--directory", "x", "--url", "127.0.0.1:1")
     assert both.returncode == 2
     missing = run("backup", str(tmp_path / "file"), "--directory", str(tmp_path / "nothing"))
     assert (missing.returncode, "is not a raftd data directory" in missing.stderr) == (1, True)

@@ -8,13 +8,13 @@ import pytest
 
 from raftd.cli.offline import log_dump
 from raftd.cli.offline.log_dump import as_builtins
-from raftd.limits import ENDLESS_PAUSE_MS
+from raftd.common.limits import ENDLESS_PAUSE_MS
+from raftd.protocol.schema import commands as c
+from raftd.protocol.schema import operations as o
+from raftd.protocol.schema.operations import Operation
+from raftd.protocol.schema.policy import PolicyChange
+from raftd.protocol.schema.users import AddToken, Change, Login, Password, SetPassword
 from raftd.raft.messages import Entry, EntryKind
-from raftd.schema import commands as c
-from raftd.schema import operations as o
-from raftd.schema.operations import Operation
-from raftd.schema.policy import PolicyChange
-from raftd.schema.users import AddToken, Change, Login, Password, SetPassword
 
 SECRET = b"0123456789abcdef"
 JOB = o.NewJob(1, 0, 1_000, b"")
@@ -39,7 +39,7 @@ def test_log_dump_redacts_tokens_and_hashes(command):
     )
     assert SECRET.decode() not in str(fields)
     (fields_of_command,) = fields["data"]["commands"]
-    assert fields_of_command.keys() == {"type", "command", *command.__struct_fields__}
+    assert fields_of_command.keys() == {"command", *command.__struct_fields__}
 
 
 def test_log_dump_shows_reservation_tokens_and_token_names():
@@ -125,5 +125,9 @@ def test_command_names_are_stable(union):
     assert names.items() >= set(enumerate(NAMES_BY_TAG[union].split(), 1))
 
 
-def test_json_keeps_the_released_names_of_stop_reserving():
-    assert as_builtins(o.StopReserving(7)) == {"type": "Cancel", "command": "cancel", "ask": 7}
+def test_json_keeps_the_released_name_of_stop_reserving():
+    assert as_builtins(o.StopReserving(7)) == {"command": "cancel", "ask": 7}
+
+
+def test_each_payload_has_a_kind():
+    assert log_dump._PAYLOADS.keys() == set(get_args(c.Payload))

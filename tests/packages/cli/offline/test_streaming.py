@@ -9,8 +9,8 @@ import pytest
 
 from raftd.cli.offline import log_dump
 from raftd.cli.support.directory_options import open_file_system
-from tests.packages.backups.harness import invoke, memory_below, write_entries, write_jobs
-from tests.packages.storage.harness import entry
+from tests.packages.server.backups.harness import invoke, memory_below, write_entries, write_jobs
+from tests.packages.server.storage.harness import entry
 
 
 @pytest.fixture(scope="module")

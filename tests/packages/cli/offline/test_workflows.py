@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.backups.directory_state import DirectoryState
-from raftd.backups.new_directory import find_warnings
-from raftd.cli.offline.job_history import _DESCRIPTIONS, history
-from raftd.jobs.model.job_events import JobEventKind
+from raftd.cli.offline.job_events import _DESCRIPTIONS, read_report
+from raftd.protocol.schema import commands as c
+from raftd.protocol.schema import operations as o
+from raftd.protocol.schema.levels import FEATURE_LEVEL
 from raftd.raft.membership import encode
 from raftd.raft.messages import Configuration, Entry, EntryKind
-from raftd.schema import commands as c
-from raftd.schema import operations as o
-from raftd.schema.levels import FEATURE_LEVEL
-from raftd.storage.filesystem import RealFileSystem
-from tests.packages.backups.harness import invoke, write_entries
-from tests.packages.jobs.harness import JOB, NOW, Policies
+from raftd.server.backups.directory_state import DirectoryState
+from raftd.server.backups.new_directory import find_warnings
+from raftd.server.jobs.model.job_events import JobEventKind
+from raftd.server.storage.filesystem import RealFileSystem
+from tests.packages.server.backups.harness import invoke, write_entries
+from tests.packages.server.jobs.harness import JOB, NOW, Policies
 
 OPERATIONS = [
     o.Put("albums", [JOB], open_ms=60_000),
@@ -54,8 +54,8 @@ def directory(tmp_path_factory):
         (5, 1, "ready in 'index'; group 'bolt'"),
     ],
 )
-def test_history_shows_groups_parents_and_waits(directory, id, event, ending):
-    assert history(RealFileSystem(), directory, id).events[event].description.endswith(ending)
+def test_job_events_show_groups_parents_and_waits(directory, id, event, ending):
+    assert read_report(RealFileSystem(), directory, id).events[event].description.endswith(ending)
 
 
 def test_rescue_names_the_parents_of_dropped_children(directory, monkeypatch, tmp_path):

@@ -19,9 +19,9 @@ from raftd.cli.queue.console import find_line_listeners, format_help, readable, 
 from raftd.cli.queue.console_connection import LineClient, NotConnected
 from raftd.cli.support.cluster_options import ClusterClient
 from raftd.client import Client
+from raftd.protocol.wire import line
+from raftd.protocol.wire.line_reply_parser import ReplyParser
 from raftd.testing.local_cluster import LocalCluster, free_ports, wait_for
-from raftd.wire import line
-from raftd.wire.line_reply_parser import ReplyParser
 from tests.packages.cli.harness import RAFTD
 from tests.packages.client.harness import url
 from tests.support import forks

@@ -244,7 +244,6 @@ def test_tube_policy_can_be_set_shown_and_removed(raftd, queue, tube, tmp_path):
     assert f"is now at version {version}" in get_error(
         "tube", "set", tube, "max_jobs=5", "--version", 0
     )
-    assert "field 'max_jobs' has no value" in get_error("tube", "set", tube, "max_jobs=", status=2)
     assert "unknown field `max_job`" in get_error("tube", "set", tube, "max_job=5")
     assert "expected FIELD=VALUE" in get_error("tube", "set", tube, "max_jobs", status=2)
     assert "has no policy" in get_error("tube", "show", f"{tube}-none")
@@ -263,15 +262,17 @@ def test_a_slow_rate_survives_an_update_and_a_file(raftd, queue, tube, tmp_path)
     raftd("tube", "unset", tube)
 
 
-def test_tube_set_warns_of_a_burst_that_is_too_small(raftd, tube):
-    raftd("tube", "set", tube, "rate=50", "burst=5")
-    assert run("tube", "set", tube, "rate=50").stderr.endswith("below its rate; set burst=5\n")
+def test_explicit_burst_of_one_survives_an_update(raftd, tube):
+    assert "burst" not in raftd("tube", "set", tube, "rate=50")
+    raftd("tube", "set", tube, "burst=1")
+    assert "  burst: 1\n" in raftd("tube", "set", tube, "rate=60")
+    assert "# removed: burst: 1" in raftd("tube", "set", tube, "burst=")
     raftd("tube", "unset", tube)
 
 
-def test_tube_set_lists_removed_fields_and_can_change_one(raftd, queue, tube):
+def test_tube_set_changes_only_the_named_fields_unless_it_replaces(raftd, queue, tube):
     raftd("tube", "set", tube, "max_attempts=5", "ttl_s=60", "dead_letter=mail.dead", "rate=9")
-    output = raftd("tube", "set", tube, "--update", "max_attempts=7", "rate=")
+    output = raftd("tube", "set", tube, "max_attempts=7", "rate=")
     assert output.splitlines()[1:] == [
         "  max_attempts: 7",
         "  dead_letter: mail.dead",
@@ -282,7 +283,7 @@ def test_tube_set_lists_removed_fields_and_can_change_one(raftd, queue, tube):
     assert "on_expire: invalid" in get_error("tube", "set", tube, "--update", "on_expire=1")
     assert "unknown field" in get_error("tube", "set", tube, "--update", "ttl=")
     assert queue.policy(tube) == before
-    output = raftd("tube", "set", tube, "max_attempts=7")  # replaces the policy, as before
+    output = raftd("tube", "set", tube, "--replace", "max_attempts=7", "rate=")
     assert output.splitlines()[1:] == [
         "  max_attempts: 7",
         "  # removed: dead_letter: mail.dead",
@@ -536,7 +537,7 @@ def test_peek_tubes_and_stats(raftd, queue, tube):
         if line.strip() and "─" not in line
     }
     assert rows[tube][:-1] == ["1", "0", "0", "0", "0"]
-    assert tube in [json.loads(line)["tube"] for line in raftd("tubes", "--json").splitlines()]
+    assert tube in [json.loads(line)["name"] for line in raftd("tubes", "--json").splitlines()]
     assert "ready           1\n" in raftd("stats", tube)
     assert "tube 'no-such-tube' does not exist" in get_error("stats", "no-such-tube")
     totals = json.loads(raftd("stats", "--json"))

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.limits import MAX_JOB_BYTES_CEILING
+from raftd.common.limits import MAX_JOB_BYTES_CEILING
 from raftd.testing.local_cluster import LocalCluster
 from tests.packages.cli.harness import run
 from tests.packages.client.harness import url

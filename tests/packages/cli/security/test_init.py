@@ -6,15 +6,14 @@ from importlib import import_module
 from types import SimpleNamespace
 
 from raftd.cli.support.cluster_options import ClusterClient
-from raftd.errors import NodeNotResponding
-from raftd.schema.levels import ACCESS_LEVEL
-from raftd.wire.client import Status
+from raftd.common.errors import NodeNotResponding
+from raftd.protocol.wire.client import Status
 
 init = import_module("raftd.cli.security.init")
 
 
-def test_command_waits_until_all_nodes_have_connected(monkeypatch):
-    levels, failures = [0, 1, 1, ACCESS_LEVEL], [NodeNotResponding("handshake timed out")]
+def test_command_waits_until_the_cluster_has_a_leader(monkeypatch):
+    leaders, failures = [0, 0, 0, 2], [NodeNotResponding("handshake timed out")]
 
     def connect():
         if failures:
@@ -22,12 +21,12 @@ def test_command_waits_until_all_nodes_have_connected(monkeypatch):
         return SimpleNamespace(send_request=send_request)
 
     def send_request(request):
-        fields = dict.fromkeys(Status.__struct_fields__) | {"feature_level": levels.pop(0)}
+        fields = dict.fromkeys(Status.__struct_fields__) | {"leader": leaders.pop(0)}
         return SimpleNamespace(reply=Status(**fields))
 
     cluster = ClusterClient(config="cluster.yaml")
     monkeypatch.setattr(cluster, "connect", connect)
     monkeypatch.setattr(cluster, "enter_context", lambda connection: connection)
     monkeypatch.setattr(init, "_POLL_S", 0)
-    init._wait_for_start(cluster)
-    assert not levels
+    init._wait_for_leader(cluster)
+    assert not leaders

@@ -20,9 +20,9 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from raftd.cli.main import main
 from raftd.cli.security.client_files import read_authority
-from raftd.client.tls import parse_tls_files
-from raftd.pki import authority as pki_authority
-from raftd.pki.authority import (
+from raftd.protocol.connection.tls import parse_tls_files
+from raftd.server.pki import authority as pki_authority
+from raftd.server.pki.authority import (
     CertifiedKey,
     create_revocation_list,
     new_authority,
@@ -30,9 +30,9 @@ from raftd.pki.authority import (
     read_key,
     save,
 )
-from raftd.pki.identity import find_uris
-from raftd.pki.pem import read_certificates, read_crls
-from tests.packages.pki.harness import append, new_hierarchy, reissue
+from raftd.server.pki.identity import find_uris
+from raftd.server.pki.pem import read_certificates, read_crls
+from tests.packages.server.pki.harness import append, new_hierarchy, reissue
 from tests.support.paths import ROOT
 
 # Removed functions of pyOpenSSL or cryptography would break TLS with a later version.
@@ -103,10 +103,10 @@ def test_uris_are_valid_for_go(directory, monkeypatch, cluster):
     older = f"raftd://{quote(cluster, safe='')}"
     with monkeypatch.context() as patched:
         patched.setattr(
-            "raftd.pki.authority.node_uri", lambda cluster, node: f"{older}/node/{node}"
+            "raftd.server.pki.authority.node_uri", lambda cluster, node: f"{older}/node/{node}"
         )
         patched.setattr(
-            "raftd.pki.authority.user_uri", lambda cluster, user: f"{older}/user/{user}"
+            "raftd.server.pki.authority.user_uri", lambda cluster, user: f"{older}/user/{user}"
         )
         assert run_tls("init -c c.yaml").exit_code == 0
     assert run_tls("check -c c.yaml").exit_code == 0, "certificates with the older URI stay valid"
@@ -148,25 +148,17 @@ def test_renew_keeps_keys_and_check_reports_expiry(directory):
     assert "node 1: " in run_tls("check -c c.yaml").output
 
 
-def test_renew_keeps_a_name_with_a_final_dot_until_the_certificate_is_deleted(directory):
-    def read_names():
-        extensions = read_certificates(path)[0].extensions
-        names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        return set(names.get_values_for_type(x509.DNSName)) - {"localhost"}
+def read_host_names(path):
+    extensions = read_certificates(path)[0].extensions
+    names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    return set(names.get_values_for_type(x509.DNSName)) - {"localhost"}
 
+
+def test_certificates_omit_the_final_dot_of_a_name(directory):
     (directory / "c.yaml").write_text(CONFIG.replace("queue.example", "queue.example."))
-    run_tls("init -c c.yaml")
-    tls, path = directory / "tls", directory / "tls/node-2.pem"
-    assert read_names() == {"queue.example"}
-    authority = CertifiedKey(read_certificates(tls / "ca.pem")[0], read_key(tls / "ca.key"))
-    old = new_node(authority, "demo", 2, [], 9, absolute_names=["queue.example.", "former."])
-    save(tls, "node-2", old)
-    assert "delete node-2.pem and renew again" in run_tls("renew -c c.yaml").output
-    assert read_names() == {"queue.example", "queue.example."}
-    path.unlink()
-    assert ";" not in run_tls("renew -c c.yaml").output
-    assert read_names() == {"queue.example"}
-    assert read_key(tls / "node-2.key").public_key() == old.key.public_key()
+    for command in ("init", "renew"):
+        assert run_tls(f"{command} -c c.yaml").exit_code == 0
+        assert read_host_names(directory / "tls/node-2.pem") == {"queue.example"}
 
 
 @pytest.mark.parametrize("name", ["", "..", "a/b", "a\nb", "ca", "crl", "node-1", "-x"])
@@ -472,7 +464,7 @@ def test_renew_renews_an_expiring_list_with_its_entries(directory, monkeypatch):
     run_tls("init -c c.yaml")
     (directory / "c.yaml").write_text(CONFIG + TLS)
     with monkeypatch.context() as patched:
-        patched.setattr("raftd.pki.authority._CRL_VALIDITY", timedelta(days=5))
+        patched.setattr("raftd.server.pki.authority._CRL_VALIDITY", timedelta(days=5))
         run_tls("revoke tls/operator.pem -c c.yaml")
     assert f"renew {directory}/tls/crl.pem" in run_tls("check -c c.yaml").output
     renewed = run_tls("renew -c c.yaml")
@@ -581,6 +573,6 @@ def test_urls_and_certificates_name_the_load_balancer(directory):
     (directory / "c.yaml").write_text(f"{CONFIG}load_balancer: queue.internal:443\n")
     assert "RAFTD_URL='raftds://queue.internal:443?ca=" in run_tls("init -c c.yaml").stderr
     assert run_tls("client shop -c c.yaml").stdout.startswith("raftds://queue.internal:443?ca=")
-    assert pki_authority.has_host_name(directory / "tls/node-1.pem", "queue.internal")
+    assert "queue.internal" in read_host_names(directory / "tls/node-1.pem")
     (directory / "c.yaml").write_text(f"{CONFIG}load_balancer: https://queue.internal\n")
     assert "c.yaml: load_balancer: " in run_tls("client mail -c c.yaml").stderr

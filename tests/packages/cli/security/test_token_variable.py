@@ -7,13 +7,10 @@ import os
 import re
 import shlex
 
-import msgspec
 import pytest
 
 from raftd.client import Client, NotAuthorized
-from raftd.client.tls import open_connection
-from raftd.pki.authority import write
-from raftd.wire import client as w
+from raftd.server.pki.authority import write
 from tests.clusters.secure import SecureCluster
 from tests.support import forks
 
@@ -74,10 +71,3 @@ def test_own_certificate_and_token_in_the_url_cause_no_warning(cluster):
 def test_user_in_the_url_must_match_the_certificate(cluster):
     result = run(cluster, "user whoami", f"{cluster.url()}&user=shop")
     assert "the certificate belongs to 'tester', not to the user 'shop'" in result.stderr
-
-
-def test_oldest_clients_receive_no_unknown_field(cluster):
-    with open_connection(cluster.address(1, "client"), 20, cluster.tls) as connection:
-        connection.sendall(w.encode_hello(w.SessionHello("", b"", "", cluster.token)))
-        _, _, fields = connection.recv(4096).partition(b"raftd-client\x01")
-    assert len(msgspec.msgpack.decode(fields)) == 3

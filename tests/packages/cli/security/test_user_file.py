@@ -8,7 +8,7 @@ import re
 import pytest
 
 from raftd.cli.security.user_file import read_users
-from raftd.errors import CommandRefused
+from raftd.common.errors import CommandRefused
 from tests.clusters.secure import SecureCluster
 from tests.packages.cli.harness import run
 

@@ -12,8 +12,9 @@ import pytest
 
 from raftd.cli.security import roles
 from raftd.client import Client, NotAuthorized, Successor
-from raftd.pki.authority import new_client, save, update_revocation_list
-from raftd.pki.pem import read_certificates
+from raftd.server.pki.authority import new_client, save, update_revocation_list
+from raftd.server.pki.pem import read_certificates
+from raftd.tasks import App
 from raftd.testing.local_cluster import LocalCluster
 from raftd.work.reserving.burst import DependentJobs
 from tests.clusters.secure import SecureCluster
@@ -71,6 +72,27 @@ def test_rejected_user_leaves_no_credentials(cluster, arguments, error):
     assert "does not exist" in run(cluster, "user list eve").stderr
 
 
+def test_default_tubes_cannot_overlap_those_of_another_user(cluster):
+    assert run(cluster, "user add store --role tasks").returncode == 0
+    (cluster.directory / "users.yaml").write_text("a.b: {role: worker}\na: {role: tasks}")
+    for command in "user add store.eu --role tasks", "user apply users.yaml":
+        result = run(cluster, command)
+        assert (result.returncode, "would overlap" in result.stderr) == (1, True)
+    assert not {"store.eu", "a", "a.b"} & set(run(cluster, "user list").stdout.split())
+    assert run(cluster, "user add store.web --role producer --tubes 'store.*'").returncode == 0
+
+
+def test_a_monitor_sees_figures_but_no_job(cluster):
+    id = run(cluster, "put billing DE02-7731").stdout.strip()
+    monitor = find_url(run(cluster, "user add prometheus --role monitor --out prometheus"))
+    for command in "status", "tubes", "stats billing":
+        assert run(cluster, command, monitor).returncode == 0
+    assert "billing" in run(cluster, "tubes", monitor).stdout
+    for command in f"peek {id}", "jobs billing", "errors billing", "attention":
+        result = run(cluster, command, monitor)
+        assert (result.returncode > 0, "DE02" in result.stdout + result.stderr) == (True, False)
+
+
 def test_overlap_with_another_application_is_reported(cluster):
     assert not run(cluster, "user add shopping --role celery").stderr
     result = run(cluster, "user add shop --role worker --tubes 'shop*'")
@@ -113,7 +135,7 @@ def finish_with_successor(queue):
     [
         (lambda queue: queue.put("results;x", ""), "grant NAME put 'results;x'"),
         (lambda queue: queue.reserve("own", "a", "b", timeout=0), "grant NAME work a b"),
-        (lambda queue: queue.stats("mail"), "grant NAME read mail"),
+        (lambda queue: queue.stats("mail"), "grant NAME observe mail"),
         (lambda queue: list(queue.find("mail")), "grant NAME read mail"),
         (lambda queue: queue.cancel(queue.put("own", "")), "grant NAME manage own"),
         (lambda queue: queue.delete(queue.put("own", "")), "grant NAME manage own"),
@@ -139,15 +161,15 @@ def test_status_and_http_explain_a_refusal(cluster):
     user_url = find_url(run(cluster, "user add cat --role producer --out cat"))
     output = " ".join(run(cluster, "status", user_url).stdout.split())
     assert "has refused the request" in output
-    assert "`raftd grant cat read '*'`" in output
+    assert "`raftd grant cat observe '*'`" in output
     token = (cluster.directory / "cat" / "cat.token").read_text().strip()
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
     for path, body, remedy in [
         ("v1/tubes/mail/jobs", b'{"body": ""}', "put mail"),
         ("v1/reserve", b'{"tubes": ["cat"]}', "work cat"),
-        ("v1/tubes/cat", None, "read cat"),
+        ("v1/tubes/cat", None, "observe cat"),
         ("v1/tubes/cat/search", None, "read cat"),
-        ("metrics", None, "read '*'"),
+        ("metrics", None, "observe '*'"),
     ]:
         address = f"http://127.0.0.1:{cluster.address(1, 'http')[1]}/{path}"
         with pytest.raises(urllib.error.HTTPError) as refusal:
@@ -162,6 +184,17 @@ def test_refusal_does_not_name_a_hidden_dead_letter_tube(cluster):
     with Client(user_url) as queue, pytest.raises(NotAuthorized) as refusal:
         queue.set_policy("dan", {"max_attempts": 3})
     assert "hidden" not in str(refusal.value)
+
+
+def test_declaration_does_not_name_a_hidden_dead_letter_tube(cluster):
+    user_url = find_url(run(cluster, "user add eve --role worker --out eve"))
+    app = App("eve", url=cluster.operator_url)
+    app.task(name="mail", dead_letter="hidden")(lambda: None)
+    app.apply()
+    with Client(user_url) as queue:
+        assert queue.policy("eve.mail").declared
+        assert "hidden" not in str(queue.policy("eve.mail"))
+        app.prepare_cluster(queue)  # the declaration is in force
 
 
 @pytest.mark.extended

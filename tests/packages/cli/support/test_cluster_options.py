@@ -10,8 +10,8 @@ from click.testing import CliRunner
 
 from raftd.cli.main import main
 from raftd.cli.support.cluster_options import cluster_options
-from raftd.client.tls import TlsFiles
 from raftd.common.diagnostics import handle_errors
+from raftd.protocol.connection.tls import TlsFiles
 
 CONFIG = """
 cluster: demo
@@ -32,7 +32,6 @@ LOCAL = {
     "tls",
     "demo",
     "bench",
-    "scale",
     "sim",
     "chaos",
     "serve",
@@ -66,22 +65,22 @@ def find_commands(group: click.Group) -> Iterator[click.Command]:
 @pytest.mark.parametrize("command", [*find_commands(main)], ids=lambda command: command.name)
 def test_every_command_has_the_same_options(command):
     names = {name for parameter in command.params for name in parameter.opts}
-    assert {"--url", "--config", "-c", "--endpoint"} <= names
+    assert {"--url", "--config", "-c"} <= names
 
 
-def test_url_and_endpoint_select_nodes():
+def test_url_selects_nodes():
     assert show() == ([("127.0.0.1", 11301)], None, "", "", "")
     assert show("--url", "raftd://a,b:1") == ([("a", 1), ("b", 1)], None, "", "", "")
-    assert show("--endpoint", "::1", RAFTD_TOKEN="t") == ([("::1", 11301)], None, "t", "", "")
+    assert show("--url", "::1", RAFTD_TOKEN="t") == ([("::1", 11301)], None, "t", "", "")
     # An address without a scheme has the certificates of $RAFTD_URL.
-    assert show("--endpoint", "b:1", RAFTD_URL="raftds://a?ca=ca.pem") == (
+    assert show("--url", "b:1", RAFTD_URL="raftds://a?ca=ca.pem") == (
         *([("b", 1)], TlsFiles("ca.pem")),
         *("", "", ""),
     )
 
 
 def test_configuration_selects_nodes_and_certificates(tmp_path, monkeypatch):
-    monkeypatch.setattr("raftd.config.is_this_machine", lambda host: host == "::1")
+    monkeypatch.setattr("raftd.server.config.is_this_machine", lambda host: host == "::1")
     config, addresses = tmp_path / "cluster.yaml", [("::1", 4), ("a", 2)]  # the local node first
     config.write_text(CONFIG)
     option = ("--config", str(config))

@@ -7,7 +7,7 @@ import pytest
 
 from raftd.cli.main import main
 from raftd.common.diagnostics import handle_errors
-from raftd.errors import (
+from raftd.common.errors import (
     CommandRefused,
     LocalError,
     LoginFailed,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 
 import click
 import pytest
@@ -13,10 +14,10 @@ from raftd.cli.security import user
 from raftd.cli.support import job_output
 from raftd.cli.support.output import json_rows, print_rows
 from raftd.client import Stats
+from raftd.protocol.schema.users import Grant, Quota, Right
+from raftd.protocol.wire.client import Members, TokenInfo, UserInfo
 from raftd.raft.messages import Configuration, MemberAddress
-from raftd.schema.users import Grant, Quota, Right
-from raftd.web.v1 import types
-from raftd.wire.client import Members, TokenInfo, UserInfo
+from raftd.server.web.v1 import types
 
 
 @pytest.mark.parametrize(
@@ -58,34 +59,28 @@ def test_user_fields_have_the_names_of_the_http_api():
     token = TokenInfo("ci", 1500, None)
     fields = user._user_fields(UserInfo("eve", False, [grant], [token], Quota()))
     assert get_field_names(types.UserView) <= fields.keys()
-    assert fields["grants"] == [
-        {"right": "put", "tubes": "mail", "is_denied": True, "denied": True}
-    ]
-    assert fields["tokens"] == [
-        {"name": "ci", "age_s": 1.5, "left_s": None, "age_ms": 1500, "left_ms": None}
-    ]
+    assert fields["grants"] == [{"right": "put", "tubes": "mail", "is_denied": True}]
+    assert fields["tokens"] == [{"name": "ci", "age_s": 1.5, "left_s": None}]
 
 
-def test_member_states_have_the_names_of_the_http_api():
+def test_member_states_have_the_names_of_the_http_api(capsys):
     addresses = {node: MemberAddress("127.0.0.1", node, 0) for node in (1, 2, 3, 4)}
     configuration = Configuration(b"", [1, 2], [1, 3], [4], addresses, [])
-    fields = member.as_fields(Members("demo", 1, False, configuration, 250, 50))
-    assert fields["is_settled"] is fields["settled"] is False
-    assert [(row["state"], row["as"]) for row in fields["members"]] == [
-        ("voter", "voter"),
-        ("voter", "voter, joining"),
-        ("leaving", "voter, leaving"),
-        ("learner", "learner"),
-    ]
+    members = Members("demo", 1, False, configuration, 250, 50)
+    fields = member.as_fields(members)
+    assert fields["is_settled"] is False
+    assert [row["state"] for row in fields["members"]] == ["voter", "voter", "leaving", "learner"]
+    member.show(members)
+    roles = re.findall(r"(?m)^ +\d (.*?) +127", capsys.readouterr().out)
+    assert roles == ["voter", "voter, joining", "voter, leaving", "learner"]
 
 
 def test_tube_and_job_fields_have_the_names_of_the_http_api():
-    fields = job_output.tube_fields(Stats("mail", *range(11)))
-    assert (fields["name"], fields["pause_left_s"]) == ("mail", fields["pause_left"])
+    stats = Stats("mail", *range(11))
+    fields = job_output.tube_fields(stats)
+    assert (fields["name"], fields["pause_left_s"]) == ("mail", stats.pause_left)
     assert job_output.to_json_fields({"ttr": 60.0, "age": 1.5, "body": b"text"}) == {
-        "ttr": 60.0,
         "ttr_s": 60.0,
-        "age": 1.5,
         "age_s": 1.5,
         "body": "text",
     }

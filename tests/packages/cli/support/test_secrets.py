@@ -12,11 +12,11 @@ from raftd.cli.main import main
 from raftd.cli.support.argument_types import read_secret
 from raftd.cli.support.cluster_options import ClusterClient
 from raftd.common import exit_signals
+from raftd.common.errors import CommandRefused, NoReply
 from raftd.common.passwords import hash_token, new_token
-from raftd.errors import CommandRefused, NoReply
+from raftd.protocol.schema.users import AddToken, Quota
+from raftd.protocol.wire.client import Failed, UserInfo, UsersFound, UsersRequest, WhoAmIRequest
 from raftd.raft.admin_results import AdminOutcome
-from raftd.schema.users import AddToken, Quota
-from raftd.wire.client import Failed, UserInfo, UsersFound, UsersRequest, WhoAmIRequest
 
 
 def test_secret_is_the_first_line_of_the_file(tmp_path):

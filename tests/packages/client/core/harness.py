@@ -6,16 +6,25 @@ from contextlib import suppress
 from random import Random
 from typing import Any
 
+from msgspec.structs import replace
+
 from raftd.client.core.core import Core
 from raftd.client.core.reservations import Subscription
 from raftd.client.retry import Retry
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.schema.levels import FEATURE_LEVEL, MIN_LEVEL
+from raftd.protocol.wire import client as w
+from raftd.protocol.wire.frames import FrameDecoder
 from raftd.raft.messages import Configuration, MemberAddress
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.wire import client as w
-from raftd.wire.frames import FrameDecoder
 
 PUT = operations.Put("t", [operations.NewJob(1, 0, 1_000, b"x")])
+
+
+def encode_hello(**fields: int) -> bytes:
+    """Return the reply to a hello from a current node, with these changes."""
+    hello = w.AttachedHello("c", 1, 65_535, 1, 1, 0, 5_000, 15_000, FEATURE_LEVEL, None, MIN_LEVEL)
+    return w.encode_hello(replace(hello, **fields))
 
 
 class Peer:
@@ -31,15 +40,13 @@ class Peer:
         epoch: int = 1,
         last_id: int = 0,
         session: int = 1,
-        level: int = 7,
+        level: int = FEATURE_LEVEL,
         kind: type = w.OperationRequest,
     ) -> list[Any]:
         self.core.connected(self.now_s)
         self.core.output()
         self.core.received(
-            w.encode_hello(
-                w.AttachedHello("c", 1, 65_535, session, epoch, last_id, 5_000, 15_000, level)
-            ),
+            encode_hello(session=session, epoch=epoch, last_id=last_id, level=level),
             self.now_s,
         )
         return self.sent(kind)
@@ -76,7 +83,7 @@ class Subscriber(Peer):
 
     def __init__(self, *jobs):
         super().__init__()
-        self.attach(level=8)
+        self.attach()
         self.subscription = Subscription(["t"], 2, lambda: None)
         self.core.subscribe(self.subscription, self.now_s)
         (request,) = self.sent()
@@ -107,7 +114,7 @@ class FakeNode:
 
     def _answer_frame(self, body):
         if body.startswith(b"raftd-client"):
-            return w.encode_hello(w.AttachedHello("c", 1, 99, 1, 2, 0, 5_000, 15_000))
+            return encode_hello(max_job_size=99, epoch=2)
         request = w.decode_request(body)
         is_put = isinstance(request, w.OperationRequest)
         reply = r.InsertedMany(self.job, 1, False) if is_put else w.Done()

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from raftd.schema import operations as o
-from raftd.schema import replies as r
+from raftd.protocol.schema import operations as o
+from raftd.protocol.schema import replies as r
 from tests.packages.client.core.harness import Subscriber, job
 
 pytestmark = pytest.mark.slow
@@ -62,7 +62,7 @@ def test_touch_after_a_reconnect_recovers_a_lost_notice(outage_s, timed_out):
     reservation = peer.take()
     peer.core.lost(peer.now_s, "reset")
     peer.later(outage_s)
-    touch = peer.attach(epoch=2, level=8)[-1]
+    touch = peer.attach(epoch=2)[-1]
     assert touch.what == o.Touch([(1, 1)])
     peer.reply(touch.id, r.UnchangedJobs([1]))
     assert (reservation.lost, reservation.timed_out) == (True, timed_out)
@@ -91,7 +91,7 @@ def test_prefetched_job_does_not_start_after_its_time_to_live(is_connected):
         peer.core.lost(peer.now_s, "reset")
     peer.now_s += 0.5
     assert peer.take().job.id == 2
-    requests = peer.sent() if is_connected else peer.attach(epoch=2, level=8)
+    requests = peer.sent() if is_connected else peer.attach(epoch=2)
     assert o.Release([(1, 1)]) in [request.what for request in requests]
 
 
@@ -115,7 +115,7 @@ def test_lost_job_keeps_its_credit_while_it_has_a_slot():
     peer.later(0.05)
     assert sum(flow.credit for flow in peer.operations()) == 1
     peer.core.lost(peer.now_s, "gone")
-    (subscribe,) = peer.attach(session=2, level=8)
+    (subscribe,) = peer.attach(session=2)
     assert subscribe.what.credit == 1
     first.has_slot = False
     peer.later(0.05)
@@ -156,7 +156,7 @@ def test_job_of_an_ended_session_keeps_its_credit_until_the_program_finishes_it(
     peer = Subscriber(job(1))
     reservation = peer.take()
     peer.core.lost(peer.now_s, "gone")
-    (subscribe,) = peer.attach(session=2, level=8)
+    (subscribe,) = peer.attach(session=2)
     assert (subscribe.what.credit, collect_credit(peer)) == (1, 0)
     peer.core.finish(reservation, o.Delete([(1, 1)]), peer.now_s, 100, peer.results.append)
     assert collect_credit(peer) == 1

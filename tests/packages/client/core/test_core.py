@@ -4,19 +4,17 @@ from __future__ import annotations
 
 from math import inf
 
-import msgspec
 import pytest
 
 from raftd.client.core import deletes
 from raftd.client.core.reservations import Reservation, Subscription
-from raftd.client.errors import LostReservation, NotAuthorized, OutcomeUnknown, Refused, Unreachable
-from raftd.limits import MAX_WAITING_RESERVES
+from raftd.client.errors import LostReservation, NotAuthorized, OutcomeUnknown, Unreachable
+from raftd.common.limits import MAX_WAITING_RESERVES
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.wire import client as w
 from raftd.raft.admin_results import AdminOutcome
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.schema.search import Search
-from raftd.wire import client as w
-from tests.packages.client.core.harness import PUT, Peer, job
+from tests.packages.client.core.harness import PUT, Peer, encode_hello, job
 
 pytestmark = pytest.mark.slow
 
@@ -68,9 +66,7 @@ def test_closed_client_starts_no_session():
     peer.core.connected(peer.now_s)
     peer.core.output()
     peer.core.close(peer.now_s, peer.results.append)
-    assert not peer.core.received(
-        w.encode_hello(w.AttachedHello("c", 1, 65_535, 1, 1, 0, 5_000, 15_000)), peer.now_s
-    )
+    assert not peer.core.received(encode_hello(), peer.now_s)
     assert peer.sent() == []
     peer.core.abandon()
     assert [type(one) for one in peer.results] == [Unreachable, Unreachable]
@@ -461,18 +457,6 @@ def test_node_that_is_down_does_not_hide_the_refusal_of_another_node():
         assert core.last_error == expected
 
 
-def test_new_fields_are_not_sent_to_an_old_node():
-    peer = Peer()
-    put = operations.Put("t", PUT.jobs, ttl_ms=1)
-    peer.submit(put)
-    assert len(peer.attach()) == 1
-    peer.core.lost(0, "gone")
-    peer.submit(put)
-    peer.submit(PUT)
-    assert [request.what for request in peer.attach(2, level=6)] == [PUT]
-    assert list(map(type, peer.results)) == [Refused, Refused]
-
-
 def reserve_one_job_twice(peer):
     """Return an expired reservation and the current reservation of the same job."""
     for token in (10, 11):
@@ -511,14 +495,6 @@ def test_job_can_be_finished_after_a_rejected_attempt():
         (request,) = peer.sent()
         peer.reply(request.id, reply)
     assert peer.results[-1] == r.UnchangedJobs([])
-
-
-def test_read_omits_the_fields_that_an_older_node_would_reject():
-    peer = Peer()
-    peer.attach(level=8)
-    peer.core.read(lambda id: w.FindRequest(id, Search("mail")), 0, inf, peer.results.append)
-    _, _, search, *_ = msgspec.msgpack.decode(peer.core.output()[4:])
-    assert search == ["mail", "", "", "", [], "", "", 0]
 
 
 def stays_during_silence(peer, seconds):

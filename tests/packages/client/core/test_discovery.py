@@ -12,11 +12,11 @@ import pytest
 
 from raftd.client.core import connection
 from raftd.client.core.core import Core
-from raftd.client.credentials import NO_CREDENTIALS
 from raftd.client.retry import Retry
+from raftd.protocol.connection.credentials import NO_CREDENTIALS
+from raftd.protocol.schema import replies as r
+from raftd.protocol.wire import client as w
 from raftd.raft.admin_results import AdminOutcome
-from raftd.schema import replies as r
-from raftd.wire import client as w
 from tests.packages.client.core.harness import PUT, FakeNode, serve_once
 from tests.packages.client.variants import VARIANTS
 

@@ -18,15 +18,15 @@ from raftd.client.core.core import Core
 from raftd.client.core.node_choice import Target
 from raftd.client.errors import Draining
 from raftd.client.retry import Retry
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.server.native.operations import DRAINING
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.wire import client as w
+from raftd.server.listeners.native.operations import DRAINING
 from raftd.testing.local_cluster import wait_for
-from raftd.wire import client as w
 from tests.clusters.secure import SecureCluster
 from tests.packages.client.core.harness import Peer
 from tests.packages.client.variants import VARIANTS
-from tests.packages.server.harness import Listeners
+from tests.packages.server.listeners.harness import Listeners
 
 pytestmark = pytest.mark.slow
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.schema import operations as o
-from raftd.schema import replies as r
+from raftd.protocol.schema import operations as o
+from raftd.protocol.schema import replies as r
 from tests.packages.client.core.harness import Subscriber, job
 
 pytestmark = pytest.mark.slow
@@ -70,7 +70,7 @@ def test_new_connection_repeats_the_replacement():
     assert hand_back(peer)
     sent = peer.sent()
     peer.core.lost(peer.now_s, "closed")
-    repeated = peer.attach(epoch=2, last_id=applied_id, level=8)
+    repeated = peer.attach(epoch=2, last_id=applied_id)
     assert [(one.id, one.what) for one in repeated[:4]] == [(one.id, one.what) for one in sent]
 
 
@@ -79,7 +79,7 @@ def test_new_session_subscribes_with_the_reduced_credit():
     peer.take().has_slot = False
     assert hand_back(peer)
     peer.core.lost(peer.now_s, "closed")
-    requests = peer.attach(session=2, level=8)
+    requests = peer.attach(session=2)
     assert sum(getattr(request.what, "credit", 0) for request in requests) == 1
 
 
@@ -110,7 +110,7 @@ def test_new_session_completes_a_change_of_tubes_once():
     peer = Subscriber()
     peer.core.change_tubes(peer.subscription, ["u"], 2, peer.now_s)
     peer.core.lost(peer.now_s, "closed")
-    sent = [request.what for request in peer.attach(session=2, level=8)]
+    sent = [request.what for request in peer.attach(session=2)]
     subscribes = [each for each in sent if isinstance(each, o.Subscribe)]
     assert subscribes == [o.Subscribe(["u"], 2, 1, reports_start=True)]
     assert not peer.subscription.is_changing

@@ -10,8 +10,8 @@ import pytest
 from raftd.client.core.core import Core
 from raftd.client.core.leader_shortcut import WINDOW_PUTS
 from raftd.client.retry import Retry
-from raftd.schema import operations
-from raftd.schema import replies as r
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
 from raftd.testing.local_cluster import LocalCluster
 from tests.packages.client.core.harness import PUT, FakeNode
 from tests.packages.client.variants import VARIANTS

@@ -11,8 +11,8 @@ import pytest
 
 from raftd.client import Unreachable
 from raftd.client.core import connection
+from raftd.protocol.wire import client as w
 from raftd.testing.local_cluster import wait_for
-from raftd.wire import client as w
 from tests.packages.client.core.harness import Peer, Subscriber, job
 from tests.packages.client.variants import VARIANTS
 

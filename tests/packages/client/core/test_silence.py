@@ -16,14 +16,14 @@ from pathlib import Path
 import pytest
 
 from raftd.client import Client
-from raftd.client.admin_connection import AdminConnection
-from raftd.schema.levels import FEATURE_LEVEL
+from raftd.protocol.connection.admin import AdminConnection
+from raftd.protocol.schema.levels import FEATURE_LEVEL
+from raftd.protocol.wire import client as w
+from raftd.protocol.wire.frames import FrameDecoder
 from raftd.testing.local_cluster import LocalCluster, wait_for
-from raftd.wire import client as w
-from raftd.wire.frames import FrameDecoder
 from tests.clusters.membership.statefulset import ISOLATED, ROOT, run
 from tests.packages.client.variants import VARIANTS
-from tests.packages.server.harness import Listeners
+from tests.packages.server.listeners.harness import Listeners
 
 pytestmark = pytest.mark.slow
 

@@ -13,11 +13,11 @@ import pytest
 from raftd.client import AsyncClient, Client
 from raftd.client.calls.jobs import flush
 from raftd.client.drivers import base
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.server.native.operations import DRAINING
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.wire import client as w
+from raftd.server.listeners.native.operations import DRAINING
 from raftd.testing.local_cluster import LocalCluster
-from raftd.wire import client as w
 from tests.packages.client.core.harness import PUT, Peer, Subscriber, job
 from tests.packages.client.harness import url
 from tests.packages.client.variants import VARIANTS

@@ -1,14 +1,14 @@
-"""Test deletes with successors, and the features of level 8 with an older node."""
+"""Test deletes with successors."""
 
 from __future__ import annotations
 
 import pytest
-from msgspec.structs import replace
 
 from raftd.client.core.reservations import Subscription
-from raftd.client.errors import OutcomeUnknown, Refused
-from raftd.schema import operations as o
-from raftd.schema import replies as r
+from raftd.client.errors import OutcomeUnknown
+from raftd.protocol.schema import operations as o
+from raftd.protocol.schema import replies as r
+from raftd.protocol.schema.levels import FEATURE_LEVEL, MIN_LEVEL
 from tests.packages.client.core.harness import PUT, Peer, job
 
 pytestmark = pytest.mark.slow
@@ -19,7 +19,7 @@ STEP = o.DeleteAndPut((1, 1), [PUT])
 class Stepper(Peer):
     """A client that has received one job, and has submitted `STEP` for it."""
 
-    def __init__(self, level=8):
+    def __init__(self, level=FEATURE_LEVEL):
         super().__init__()
         self.attach(level=level)
         self.subscription = Subscription(["t"], 1, lambda: None)
@@ -48,33 +48,23 @@ def test_step_is_resent_with_its_id_after_a_failover():
     peer = Stepper()
     step, _ = peer.sent()
     peer.core.lost(peer.now_s, "closed")
-    resent = peer.attach(epoch=2, level=8)[0]
+    resent = peer.attach(epoch=2)[0]
     assert (resent.id, resent.what) == (step.id, STEP)
 
 
 def test_step_is_not_repeated_in_a_new_session():
     peer = Stepper()
     peer.core.lost(peer.now_s, "closed")
-    assert STEP not in [request.what for request in peer.attach(session=2, level=8)]
+    assert STEP not in [request.what for request in peer.attach(session=2)]
     assert (list(map(type, peer.results)), peer.core.is_held(peer.job)) == ([OutcomeUnknown], False)
 
 
-def test_older_node_leaves_the_job_reserved():
-    peer = Stepper(level=7)
+def test_older_node_leaves_the_job_reserved(monkeypatch):
+    monkeypatch.setattr(o.DeleteAndPut, "since", FEATURE_LEVEL)
+    peer = Stepper(level=MIN_LEVEL)
     assert "upgrade all nodes" in str(peer.results[0])
     assert peer.core.is_held(peer.job)
     assert peer.sent() == []
-
-
-@pytest.mark.parametrize(
-    "options",
-    [{"group": "g"}, {"parent": 1}, {"open_ms": 1}, {"unique": o.Unique("k", replaces=True)}],
-)
-def test_older_node_does_not_receive_a_put_without_its_options(options):
-    peer = Peer()
-    peer.attach(level=7)
-    peer.submit(replace(PUT, **options))
-    assert (peer.sent(), list(map(type, peer.results))) == ([], [Refused])
 
 
 def test_end_of_a_subscription_does_not_release_a_job_whose_step_is_in_flight():

@@ -6,8 +6,8 @@ import pytest
 
 from raftd.client.core import pending_requests
 from raftd.client.errors import NotAuthorized
-from raftd.schema import operations as o
-from raftd.schema import replies as r
+from raftd.protocol.schema import operations as o
+from raftd.protocol.schema import replies as r
 from tests.packages.client.core.harness import PUT, Subscriber
 
 pytestmark = pytest.mark.slow
@@ -26,7 +26,7 @@ def test_requests_keep_their_order_after_a_reconnection():
     peer.submit(PUT)
     interrupt(peer)  # this subscription has not been sent, so it needs no stop
     peer.submit(PUT)
-    sent = [type(request.what) for request in peer.attach(epoch=2, level=8)]
+    sent = [type(request.what) for request in peer.attach(epoch=2)]
     assert sent == [o.StopReserving, o.Put, o.Subscribe, o.Put]
 
 

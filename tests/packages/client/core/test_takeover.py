@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.schema import replies as r
-from raftd.wire import client as w
+from raftd.protocol.schema import replies as r
+from raftd.protocol.wire import client as w
 from tests.packages.client.core.harness import Peer
 
 pytestmark = pytest.mark.slow

@@ -1,18 +1,14 @@
-"""Test waits for the end of jobs, and requests that older nodes do not support."""
+"""Test waits for the end of jobs."""
 
 from __future__ import annotations
 
 from math import inf
 
 import pytest
-from msgspec.structs import replace
 
-from raftd.client.errors import Refused, TimedOut, Unreachable
-from raftd.limits import MAX_WAITS
-from raftd.raft.admin_results import AdminOutcome
-from raftd.schema import replies as r
-from raftd.schema.search import Search
-from raftd.wire import client as w
+from raftd.client.errors import TimedOut, Unreachable
+from raftd.common.limits import MAX_WAITS
+from raftd.protocol.wire import client as w
 from tests.packages.client.core.harness import PUT, Peer
 
 pytestmark = pytest.mark.slow
@@ -28,7 +24,7 @@ def wait(peer, job=1, timeout_s=inf, done=None):
 
 def attached(nodes=1):
     peer = Peer(nodes)
-    peer.attach(level=8)
+    peer.attach()
     return peer
 
 
@@ -49,7 +45,7 @@ def test_wait_is_repeated_after_a_reconnect(session):
     peer = attached()
     wait(peer)
     peer.core.lost(peer.now_s, "reset")
-    (request,) = peer.attach(epoch=2, session=session, level=8, kind=w.WaitRequest)
+    (request,) = peer.attach(epoch=2, session=session, kind=w.WaitRequest)
     peer.reply(request.id, DONE)
     assert peer.results == [DONE]
 
@@ -103,33 +99,3 @@ def test_cancelled_wait_is_not_repeated():
     peer.core.cancel_call(done, peer.now_s)
     peer.reply(request.id, PENDING)
     assert (peer.results, peer.sent(w.WaitRequest)) == ([], [])
-
-
-@pytest.mark.parametrize("is_attached", [False, True])
-def test_old_node_receives_no_wait_or_search(is_attached):
-    peer = Peer()
-    kinds = w.WaitRequest | w.FindRequest
-    if is_attached:
-        peer.attach(level=7)
-    wait(peer)
-    peer.core.read(lambda id: w.FindRequest(id, Search("t")), 0, 10, peer.results.append)
-    assert (peer.sent(kinds) if is_attached else peer.attach(level=7, kind=kinds)) == []
-    assert [(type(error), "upgrade" in str(error)) for error in peer.results] == [
-        (Refused, True)
-    ] * 2
-
-
-@pytest.mark.parametrize("level", [7, 8], ids=["old node", "new node in an old cluster"])
-def test_old_cluster_receives_a_put_without_trace_headers(level):
-    peer = Peer()
-    peer.attach(level=level)
-    traced = replace(PUT, headers=(("traceparent", "00"),))
-    peer.core.submit(traced, 0, 10, peer.results.append, fallback=PUT)
-    if level == 8:
-        (request,) = peer.sent()
-        assert request.what == traced
-        peer.reply(request.id, w.Failed(AdminOutcome.INVALID, "upgrade all nodes"))
-    (request,) = peer.sent()
-    assert request.what == PUT
-    peer.reply(request.id, inserted := r.InsertedMany(1, 1, False))
-    assert peer.results == [inserted]

@@ -13,9 +13,9 @@ from twisted.internet.address import IPv4Address
 from twisted.internet.epollreactor import EPollReactor
 
 from raftd.client import AsyncClient, TwistedClient, Unreachable
-from raftd.client.admin_connection import AdminConnection, connect_to_any
 from raftd.client.core import connection, node_choice
-from raftd.errors import NodeNotListening, NodeNotResponding
+from raftd.common.errors import NodeNotListening, NodeNotResponding
+from raftd.protocol.connection.admin import AdminConnection, connect_to_any
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.packages.client.variants import VARIANTS
 
@@ -85,7 +85,7 @@ def test_command_gets_past_the_first_address(port, resolver, monkeypatch, first)
         assert timeout_s == 10
         return AdminConnection(address, 0.1 if ip == first else timeout_s, tls, credentials, ip)
 
-    monkeypatch.setattr("raftd.client.admin_connection.AdminConnection", connect)
+    monkeypatch.setattr("raftd.protocol.connection.admin.AdminConnection", connect)
     resolver.ips = [first, HEALTHY]
     with connect_to_any([(NAME, port)], 10) as admin:
         assert admin.address == (NAME, port)
@@ -104,8 +104,8 @@ def test_command_tries_a_load_balancer_again(port, monkeypatch, lost):
     def connect(address, timeout_s, tls, credentials, ip):
         return AdminConnection(address, 0.1 if ip == lost else timeout_s, tls, credentials, ip)
 
-    monkeypatch.setattr("raftd.client.admin_connection.find_ips", find_ips)
-    monkeypatch.setattr("raftd.client.admin_connection.AdminConnection", connect)
+    monkeypatch.setattr("raftd.protocol.connection.admin.find_ips", find_ips)
+    monkeypatch.setattr("raftd.protocol.connection.admin.AdminConnection", connect)
     with connect_to_any([(NAME, port)], 10) as admin:
         assert admin.node == 1
 
@@ -118,7 +118,7 @@ def test_command_gives_up_in_time_and_does_not_repeat_a_permanent_failure(port, 
         return [host]
 
     lookups = []
-    monkeypatch.setattr("raftd.client.admin_connection.find_ips", find_ips)
+    monkeypatch.setattr("raftd.protocol.connection.admin.find_ips", find_ips)
     with pytest.raises(NodeNotResponding, match=r"not known; .* timed out"):
         connect_to_any([(NAME, port), (FROZEN, port)], 0.1)
     assert lookups == [NAME, FROZEN]

@@ -12,7 +12,7 @@ import pytest
 
 from raftd.client import Client
 from raftd.client.core import connection
-from raftd.client.url_parameters import resolve_files
+from raftd.protocol.connection.url_parameters import resolve_files
 from tests.packages.client.core.harness import FakeNode, serve_once
 from tests.packages.client.variants import VARIANTS
 

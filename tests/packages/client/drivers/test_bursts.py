@@ -8,10 +8,10 @@ import pytest
 from twisted.internet.testing import MemoryReactorClock, StringTransport
 
 from raftd.client import OutcomeUnknown, TwistedClient, Unreachable
-from raftd.schema import operations
-from raftd.schema import replies as r
-from raftd.wire import client as w
-from raftd.wire.frames import FrameDecoder
+from raftd.protocol.schema import operations
+from raftd.protocol.schema import replies as r
+from raftd.protocol.wire import client as w
+from raftd.protocol.wire.frames import FrameDecoder
 from tests.packages.client.core.harness import FakeNode, job
 
 pytestmark = pytest.mark.slow

@@ -10,9 +10,9 @@ from click.testing import CliRunner
 
 from raftd.cli.main import main
 from raftd.client import AsyncClient, Client, TwistedClient
-from raftd.limits import MAX_HELLO_FRAME_BYTES
-from raftd.wire import client as w
-from raftd.wire.frames import FrameDecoder
+from raftd.common.limits import MAX_HELLO_FRAME_BYTES
+from raftd.protocol.wire import client as w
+from raftd.protocol.wire.frames import FrameDecoder
 from raftd.work.startup import launch
 
 pytestmark = pytest.mark.slow

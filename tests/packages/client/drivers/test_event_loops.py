@@ -17,7 +17,7 @@ import pytest
 from twisted.internet.testing import MemoryReactorClock
 
 from raftd.client import AsyncClient, Client, Refused, TwistedClient, Unreachable
-from raftd.schema import replies
+from raftd.protocol.schema import replies
 from raftd.testing.local_cluster import LocalCluster
 from tests.packages.client.core.harness import Peer
 from tests.packages.client.core.harness import job as make_job

@@ -20,7 +20,7 @@ from raftd.client.calls.puts import put_one
 from raftd.client.core import deletes, pending_requests
 from raftd.client.drivers import thread
 from raftd.client.drivers.mailbox import Mailbox
-from raftd.schema import operations
+from raftd.protocol.schema import operations
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.packages.client.core.harness import job as make_job
 from tests.packages.client.harness import url

@@ -19,9 +19,9 @@ from raftd.client.core.uploads import Uploads
 from raftd.client.core.waits import PendingWaits
 from raftd.client.drivers import base
 from raftd.client.retry import Retry
-from raftd.client.tls import TlsFiles
-from raftd.schema import operations
-from raftd.wire.client import OperationRequest
+from raftd.protocol.connection.tls import TlsFiles
+from raftd.protocol.schema import operations
+from raftd.protocol.wire.client import OperationRequest
 from raftd.work.reserving import prefetch
 
 __all__ = ["handle"]
@@ -145,7 +145,7 @@ match os.environ["NEGLECTED_DUTY"]:
     case "take the defaults of a policy":
         change_operations(operations.Put, takes_default_pri=False, takes_default_ttr=False)
     case "run handlers concurrently" | "limit running handlers":
-        pass  # the command has another `--threads`
+        pass  # the command has another `--concurrency`
     case "declare the concurrency":
         change_operations(operations.Subscribe | operations.Flow, concurrency=0)
     case "report the start":

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from random import Random
 
-from raftd.jobs.snapshot.hashes import is_comparable
 from raftd.lab.sim.checks.records import require
 from raftd.lab.sim.checks.states import compare_states
 from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.simulation import Simulation
 from raftd.raft.quorum import has_majority
+from raftd.server.jobs.snapshot.hashes import is_comparable
 
 #: Time for the summaries to show a difference, and for everything else.
 _SUMMARY_TIMEOUT_MS = 5_000

@@ -16,26 +16,27 @@ from typing import Any
 
 import msgspec
 
-from raftd.jobs.capacity.allowances import SUFFICIENT_PERCENT
-from raftd.jobs.capacity.memory_estimate import estimate_shared_bytes
-from raftd.lab.sim.checks import Violation, history
+from raftd.common.limits import MAX_PATIENCE_MS
+from raftd.lab.sim.checks import Violation, recorded_calls
 from raftd.lab.sim.checks.final.altered_state import check_altered_state
 from raftd.lab.sim.checks.final.damaged_jobs import check_damaged_jobs, check_files_replaced
+from raftd.lab.sim.checks.final.declarations import check_declarations
 from raftd.lab.sim.checks.final.draining import check_drains
 from raftd.lab.sim.checks.final.full_disks import check_full_disks
+from raftd.lab.sim.checks.final.keys import check_keys
 from raftd.lab.sim.checks.final.pipelines import check_pipelines
+from raftd.lab.sim.checks.final.rates import check_rate
 from raftd.lab.sim.checks.final.turns import check_turns
 from raftd.lab.sim.checks.states import compare_states
 from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.model.queue import RESERVE
 from raftd.lab.sim.simulation import Simulation
-from raftd.limits import MAX_PATIENCE_MS
-from raftd.node.leader.schedules import MISSED_AFTER_MS
+from raftd.protocol.wire.peer import PeerMessage
 from raftd.raft.messages import EntryKind, TransferLeadership
 from raftd.raft.progress import ReplicationState
 from raftd.raft.quorum import has_majority
-from raftd.schema.levels import ADMISSION_LEVEL, CLIENTS_LEVEL, MEMORY_LIMIT_LEVEL
-from raftd.wire.peer import PeerMessage
+from raftd.server.jobs.capacity.allowances import SUFFICIENT_PERCENT
+from raftd.server.node.leader.schedules import MISSED_AFTER_MS
 
 #: Time allowed for electing a leader: this many election timeouts, plus time to reconnect.
 _MAX_LEADER_TIMEOUTS = 10
@@ -56,6 +57,8 @@ _MAX_CALLS = 4_000
 #: Timeout for a burst of requests. With one entry per message and slow disks, a cluster commits
 #: only ten entries per second.
 _BURST_TIMEOUT_MS = 60_000
+#: The feature level of default bursts and of the declarations of tasks.
+_SETTINGS_LEVEL = 13
 _WORKERS = 2
 _PIPELINE = 12
 _DISRUPTIVE_VERBS = ("disconnect", "leave", "half close", "reserve without timeout", "read at once")
@@ -76,23 +79,23 @@ def _find_stalled_schedules(leader: Process) -> list[str]:
     ]
 
 
-def check_history(sim: Simulation) -> None:
+def check_calls(sim: Simulation) -> None:
     """Check the clients' requests and replies against the committed log. Raises Violation."""
     checks = sim.checks
     batches = checks.model.batches
     if len(set(batches)) != len(batches):
         raise Violation("I15: a batch took effect twice")
     entries = [
-        history.LogEntry(
+        recorded_calls.LogEntry(
             entry.index, entry.time_ms, entry.data if entry.kind is EntryKind.BATCH else b""
         )
         for entry in checks.new_entries
     ]
-    verdict = history.check(entries, sim.calls, sim.create_model(), checks.withheld)
+    verdict = recorded_calls.check(entries, sim.calls, sim.create_model(), checks.withheld)
     if verdict.problems:
-        raise Violation(f"history check failed: {verdict.problems[0]}")
+        raise Violation(f"the recorded calls do not match the log: {verdict.problems[0]}")
     if not verdict.is_conclusive:
-        sim.count_event("(inconclusive history: too many unanswered requests)")
+        sim.count_event("(inconclusive calls: too many unanswered requests)")
 
 
 class ConvergenceCheck:
@@ -259,11 +262,6 @@ class ConvergenceCheck:
         The timeouts are long because each step may be queued behind a backlog of log entries.
         """
         sim = self._sim
-        if max(process.node.machine.level for process in self._alive.values()) < CLIENTS_LEVEL:
-            for session in sim.sessions:
-                # This feature level does not support sessions, so none was created.
-                session.is_ended = True
-            return
         # A client that now logs in as another user is refused until its session has expired.
         sim.wait(
             _BURST_TIMEOUT_MS + self._patience_ms,
@@ -310,7 +308,7 @@ class ConvergenceCheck:
     def _add_load(self) -> None:
         """Send requests until only a small fraction of the run's calls are unanswered.
 
-        Too many unanswered calls make the history inconclusive. The requests also exercise the
+        Too many unanswered calls make their check inconclusive. The requests also exercise the
         state left by the faults. Some of them may also go unanswered: with small limits, a node may
         install a snapshot and lose track of the outcome of earlier calls.
         """
@@ -495,20 +493,15 @@ class ConvergenceCheck:
 
     def _is_memory_limited(self, leader: Process) -> bool:
         """Return whether puts are rejected above the memory limit, and accepted well below it."""
-        machine, used_bytes = leader.node.machine, leader.node.memory_bytes
-        options = self._sim.options
+        machine, options = leader.node.machine, self._sim.options
         if not options.max_memory_bytes:
             return not machine.is_memory_low
-        if machine.level < MEMORY_LIMIT_LEVEL:
-            return machine.is_disk_space_low or used_bytes < leader.node.config.max_memory_bytes
         # The leader may not know the limit of a member that is down.
         min_bytes = min(map(options.find_memory_limit, self._sim.checks.members))
         max_bytes = min(map(options.find_memory_limit, self._alive))
-        used_bytes = estimate_shared_bytes(machine)
-        if machine.level >= ADMISSION_LEVEL:
-            if not min_bytes <= machine.space.limit_bytes <= max_bytes:
-                return False
-            used_bytes = machine.usage.queue_bytes
+        if not min_bytes <= machine.space.limit_bytes <= max_bytes:
+            return False
+        used_bytes = machine.usage.queue_bytes
         if machine.is_memory_low:
             return used_bytes * 100 >= min_bytes * SUFFICIENT_PERCENT
         return used_bytes < max_bytes
@@ -516,14 +509,20 @@ class ConvergenceCheck:
     # -- final checks -------------------------------------------------------------------------
 
     def check_final_state(self) -> None:
-        """Check the final state and the client history. Raises Violation."""
+        """Check the final state and the clients' calls. Raises Violation."""
         checks = self._sim.checks
         compare_states(checks)
-        for process in list(self._alive.values())[:1]:
+        # A cluster can lose its quorum before it has ever served a client.
+        serving = [process for process in self._alive.values() if process.node.is_at_min_level]
+        for process in serving[:1]:
             check_drains(process.node.machine, self._sim.options.seed)
             check_pipelines(process.node.machine, self._sim.options.seed)
+            check_keys(process.node.machine)
             check_turns(process.node.machine, self._sim.options.seed)
-        check_history(self._sim)
+            if process.node.machine.level >= _SETTINGS_LEVEL:
+                check_rate(process.node.machine, self._sim.options.seed)
+                check_declarations(process.node.machine, self._sim.options.seed)
+        check_calls(self._sim)
         if self._sim.options.has_small_disks and self._is_majority(self._alive):
             check_full_disks(self._sim, list(self._alive))
         if checks.damaged_files and self._is_majority(self._alive):

@@ -1,20 +1,20 @@
 """Check the end of a run with damaged files: only the jobs without a copy are lost (I54, I55, I59).
 
-The requests for jobs follow the history check, so they are not recorded.
+The requests for jobs follow the check of calls, so they are not recorded.
 """
 
 from __future__ import annotations
 
-from raftd.errors import CorruptionError
-from raftd.jobs.model.job import Job, JobState
+from raftd.common.errors import CorruptionError
 from raftd.lab.sim.checks.bodies import has_intact_copy
 from raftd.lab.sim.checks.records import Violation, require
 from raftd.lab.sim.clients.users import NODE_LOGIN
 from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.simulation import Simulation
-from raftd.schema import commands as c
-from raftd.schema import replies as r
-from raftd.storage.inspect import read_log
+from raftd.protocol.schema import commands as c
+from raftd.protocol.schema import replies as r
+from raftd.server.jobs.model.job import Job, JobState
+from raftd.server.storage.inspect import read_log
 
 _TIMEOUT_MS = 60_000
 #: Maximum number of jobs with and without a copy that are reserved.

@@ -10,20 +10,19 @@ from functools import partial
 from itertools import count
 from typing import Any
 
-from raftd.jobs.capacity import framework_results
-from raftd.jobs.machine import StateMachine
-from raftd.jobs.model.job import ResultRecord
-from raftd.jobs.snapshot.read import load
-from raftd.jobs.snapshot.write import dump
 from raftd.lab.sim.checks.limits import check_memory
 from raftd.lab.sim.checks.records import require
-from raftd.schema import commands as c
-from raftd.schema import operations as o
-from raftd.schema import replies as r
-from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL
-from raftd.schema.policy import Policy, PolicyChange
-from raftd.schema.tube_purposes import RECORD_DELAY_S, to_tombstone_key
-from raftd.schema.users import Login
+from raftd.protocol.schema import commands as c
+from raftd.protocol.schema import operations as o
+from raftd.protocol.schema import replies as r
+from raftd.protocol.schema.policy import Policy, PolicyChange
+from raftd.protocol.schema.tube_purposes import RECORD_DELAY_S, to_tombstone_key
+from raftd.protocol.schema.users import Login
+from raftd.server.jobs.capacity import framework_results, sizes
+from raftd.server.jobs.machine import StateMachine
+from raftd.server.jobs.model.job import ResultRecord
+from raftd.server.jobs.snapshot.read import load
+from raftd.server.jobs.snapshot.write import dump
 
 #: The room that the backlog receives, and the node of its gateway.
 _BACKLOG_BYTES = 40_000
@@ -45,7 +44,6 @@ class Application:
 
     def __init__(self, original: StateMachine) -> None:
         self.machine = machine = load(dump(original), original.level)
-        self.has_budgets = machine.level >= BUDGETS_LEVEL
         self._sequence = count(1)
         self._session_replies: list[r.RequestReply] = []
         for gateway in list(machine.gateways.values()):
@@ -100,10 +98,10 @@ class Application:
         jobs = self.perform(o.Reserve([tube])).jobs
         for job in jobs:
             name = f"task {job.id}"
-            if self.has_budgets and job.id % 4 == 0:
+            if job.id % 4 == 0:
                 self.perform(o.Fail([(job.id, job.token)], 1, "failed", traceback="x" * 4_000))
                 job = self.send(c.ReserveJob(1, job.id))
-            result = _LARGE_RESULT if self.has_budgets and job.id % 3 == 0 else _BODY
+            result = _LARGE_RESULT if job.id % 3 == 0 else _BODY
             is_sent = tube != "first" or self.put("second", key=name, **_FROM_TASK)
             is_stored = self.store(name, result)
             is_done = self.perform(o.Delete([(job.id, job.token)], result)) == r.UnchangedJobs([])
@@ -113,8 +111,6 @@ class Application:
 
 def check_drains(original: StateMachine, seed: int) -> None:
     """Check that tasks with results and errors drain. `seed` selects the state of the disks."""
-    if original.level < ADMISSION_LEVEL:
-        return
     application, is_disk_low = Application(original), seed % 2 == 1
     machine = application.machine
     _check_full_tube_drains(application)
@@ -123,19 +119,18 @@ def check_drains(original: StateMachine, seed: int) -> None:
     # The backlog must be large enough for the queue to fall below 90 % of the limit without it.
     used_bytes = machine.usage.queue_bytes
     limit_bytes = used_bytes + max(_BACKLOG_BYTES, used_bytes // 4)
-    if application.has_budgets:  # the same holds beside the result sets that count toward the limit
-        limit_bytes = max(limit_bytes, 8 * machine.usage.job_bytes)
-        application.apply(c.DiskLimit(limit_bytes * (1 + seed % 3) // 2, _BACKLOG_BYTES // 16))
+    # The same holds beside the result sets that count toward the limit.
+    limit_bytes = max(limit_bytes, 8 * machine.usage.job_bytes)
+    application.apply(c.DiskLimit(limit_bytes * (1 + seed % 3) // 2, _BACKLOG_BYTES // 16))
     application.apply(c.MemoryLimit(limit_bytes, _NODE))
     tasks = application.fill(is_follow_up=False)
     application.apply(c.DiskSpace(is_disk_low, is_disk_low * limit_bytes // 4))
     runs = [sum(iter(partial(application.run_next, tube), False)) for tube in ("first", "second")]
     require(runs == [tasks, tasks] and tasks > 0, "I53", f"{tasks} workflows had {runs} runs")
     application.apply(c.DiskSpace(False))
-    if application.has_budgets:
-        _check_large_parent(application)
-        _check_large_chord(application)
-        _check_idle(application)
+    _check_large_parent(application)
+    _check_large_chord(application)
+    _check_idle(application)
     require(application.put("first"), "I53", "the drained queue rejects a put")
     # Tasks that multiply must stop at the allowance, which `check_memory` verifies.
     for jobs in (32, 1):
@@ -204,6 +199,8 @@ def _check_idle(application: Application) -> None:
         machine.apply(machine.applied_index + 1, max(due_ms, machine.now_ms), b"")
     kept = machine.kept
     left_bytes = kept.size_bytes - kept.errors.size_bytes - kept.result_sets.size_bytes
+    results = machine.policies.finished
+    left_bytes -= sum(sizes.RESULT + len(results.jobs[id].result) for _, id in results.unpinned)
     drafts = (row for row in machine.policies.history.by_id.values() if not row.outcome)
     left_bytes -= sum(draft.measure() for draft in drafts)
     is_empty = not left_bytes and not machine.result_records.by_tube

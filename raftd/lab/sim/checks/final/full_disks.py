@@ -1,7 +1,7 @@
 """End a run by filling disks: the nodes stay up, and recover when the jobs are deleted (I56).
 
 The disks stay small until then. Nodes may be lost and bodies damaged at the same time. These
-requests follow the history check, so they are not recorded.
+requests follow the check of calls, so they are not recorded.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.faults.bodies import damage_file, damage_on_leader
 from raftd.lab.sim.faults.fault import Fault
 from raftd.lab.sim.simulation import Simulation
-from raftd.schema import commands as c
-from raftd.schema import replies as r
+from raftd.protocol.schema import commands as c
+from raftd.protocol.schema import replies as r
 
 _TIMEOUT_MS = 60_000
 #: Time in which each node measures its free space.
@@ -128,7 +128,7 @@ def _send(
 
 def _has_recovered(sim: Simulation, node_id: int) -> bool:
     node = sim.running[node_id].node
-    # Below feature level 8, low memory is reported as low disk space.
+    # Bodies that a node has no room to write are reported as low disk space.
     is_memory_low = any(process.node.raft.is_low_on_memory for process in sim.running.values())
     return (
         node.machine.applied_index == sim.checks.committed.last_index

@@ -10,13 +10,13 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from raftd.jobs.machine import StateMachine
 from raftd.lab.sim.checks.final.draining import Application
 from raftd.lab.sim.checks.records import require
-from raftd.schema import commands as c
-from raftd.schema import operations as o
-from raftd.schema import replies as r
-from raftd.schema.policy import Policy, PolicyChange
+from raftd.protocol.schema import commands as c
+from raftd.protocol.schema import operations as o
+from raftd.protocol.schema import replies as r
+from raftd.protocol.schema.policy import Policy, PolicyChange
+from raftd.server.jobs.machine import StateMachine
 
 _STAGES = ("first stage", "second stage", "third stage")
 #: The allowance, whose share for one depth holds the jobs of one task.
@@ -28,10 +28,9 @@ _JOB = o.NewJob(1, 0, 60_000, bytes(200))
 
 def check_pipelines(original: StateMachine, seed: int) -> None:
     """Check growing stages, and the steps of a child. `seed` selects the limit and the puts."""
-    if original.rules.has_depths:
-        is_disk_low, is_atomic = seed % 2 == 1, seed % 4 < 2
-        _check_growing_stages(Application(original), is_disk_low, is_atomic)
-        _check_steps_of_child(Application(original), is_disk_low)
+    is_disk_low, is_atomic = seed % 2 == 1, seed % 4 < 2
+    _check_growing_stages(Application(original), is_disk_low, is_atomic)
+    _check_steps_of_child(Application(original), is_disk_low)
 
 
 def _reach_limit(application: Application, is_disk_low: bool) -> None:

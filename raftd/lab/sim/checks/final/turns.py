@@ -11,15 +11,14 @@ from random import Random
 
 from msgspec.structs import replace
 
-from raftd.jobs.machine import StateMachine
 from raftd.lab.sim.checks.final.draining import Application
 from raftd.lab.sim.checks.records import require
-from raftd.schema import commands as c
-from raftd.schema import operations as o
-from raftd.schema import replies as r
-from raftd.schema import users as u
-from raftd.schema.levels import TURNS_LEVEL
-from raftd.schema.policy import Policy, PolicyChange
+from raftd.protocol.schema import commands as c
+from raftd.protocol.schema import operations as o
+from raftd.protocol.schema import replies as r
+from raftd.protocol.schema import users as u
+from raftd.protocol.schema.policy import Policy, PolicyChange
+from raftd.server.jobs.machine import StateMachine
 
 _CONNECTION, _USER = 2, "pipeline"
 _LIMITS = ("memory", "disk", "max_jobs", "max_bytes", "quota")
@@ -42,7 +41,7 @@ class _Worker:
         self._application, self._tubes, self._prefetch = application, tubes, prefetch
         self._ids, self._received = count(1), 0
         self._jobs: deque[r.Job] = deque()
-        rights = [u.AddGrant(_USER, u.Grant(right, "*")) for right in u.Right]
+        rights = [u.AddGrant(_USER, u.Grant(right, "*")) for right in u.FULL_RIGHTS]
         token = u.AddToken(_USER, "first", bytes(32))
         application.send(c.ChangeAccess(1, [u.AddUser(_USER), *rights, token]))
         application.send(c.AttachAs(_CONNECTION, bytes(16), u.Login("certificate", _USER)))
@@ -81,16 +80,15 @@ class _Worker:
 
 
 def check_turns(original: StateMachine, seed: int) -> None:
-    if original.level >= TURNS_LEVEL:
-        random = Random(f"turns {seed}")
-        _check_pipeline(Application(original), _LIMITS[seed % len(_LIMITS)], random)
-        _check_cycle(Application(original), random)
-        _check_shared_time(Application(original), random, is_listed=False)
-        _check_shared_time(Application(original), random, is_listed=True)
-        _check_less_urgent_retry(Application(original), random)
-        _check_owed_turn(Application(original))
-        _check_hold(Application(original))
-        _check_repeated_close(Application(original))
+    random = Random(f"turns {seed}")
+    _check_pipeline(Application(original), _LIMITS[seed % len(_LIMITS)], random)
+    _check_cycle(Application(original), random)
+    _check_shared_time(Application(original), random, is_listed=False)
+    _check_shared_time(Application(original), random, is_listed=True)
+    _check_less_urgent_retry(Application(original), random)
+    _check_owed_turn(Application(original))
+    _check_hold(Application(original))
+    _check_repeated_close(Application(original))
 
 
 def _check_pipeline(application: Application, limit: str, random: Random) -> None:

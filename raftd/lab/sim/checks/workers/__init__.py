@@ -2,6 +2,6 @@
 
 Each check observes the entries and job events of a state machine, and does not use the model.
 
-Read `silence.py` for the end of a reservation, and `failures.py` for its consequences.
-`checkpoints.py` checks what a job keeps between its attempts, and its wake-ups.
+Read `silence.py` and `stop_time.py` for the end of a reservation, and `failures.py` for its
+consequences. `checkpoints.py` checks what a job keeps between its attempts, and its wake-ups.
 """

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raftd.jobs.machine import StateMachine
-from raftd.jobs.model.job import Job
-from raftd.jobs.workflows.journals import StoredCheckpoint
 from raftd.lab.sim.checks.records import require
-from raftd.schema import commands as c
-from raftd.schema import operations as o
-from raftd.schema.checkpoint_names import CHILD
+from raftd.protocol.schema import commands as c
+from raftd.protocol.schema import operations as o
+from raftd.protocol.schema.checkpoint_names import CHILD
+from raftd.server.jobs.machine import StateMachine
+from raftd.server.jobs.model.job import Job
+from raftd.server.jobs.workflows.journals import StoredCheckpoint
 
 
 class CheckpointCheck:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftd.jobs.machine import StateMachine
-from raftd.jobs.model.job import Job, JobState, SessionKey
-from raftd.jobs.model.job_events import BulkSessions, JobEventKind
-from raftd.jobs.model.session import NO_NODE
 from raftd.lab.sim.checks.records import require
+from raftd.server.jobs.machine import StateMachine
+from raftd.server.jobs.model.job import Job, JobState, SessionKey
+from raftd.server.jobs.model.job_events import BulkSessions, JobEventKind
+from raftd.server.jobs.model.session import NO_NODE
 
 #: The numbers of failures that each end of an attempt can add.
 _ADDED_FAILURES = {
@@ -46,7 +46,7 @@ def watch_failures(machine: StateMachine) -> None:
                 added += failures  # a new checkpoint can reset the attempts
             text = f"{added} failures were counted for the event {kind.name} of job {job.id}"
             require(added in _ADDED_FAILURES[kind], "I62", text)
-            if added and machine.rules.unifies_failures:
+            if added:
                 has_error = session is not None or job.id in machine.clients.errors
                 require(has_error or machine.is_memory_low, "I62", f"job {job.id} has no error")
                 if job.state is JobState.READY and _must_wait(

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftd.jobs.auth.permissions import has_right
-from raftd.jobs.machine import Effects, StateMachine
-from raftd.jobs.model.job import Job, SessionKey
-from raftd.jobs.model.job_events import BulkSessions, JobEventKind
-from raftd.jobs.model.session import ClientSession
+from raftd.common.limits import MAX_PATIENCE_MS
 from raftd.lab.sim.checks.records import require
-from raftd.limits import MAX_PATIENCE_MS
-from raftd.schema.commands import Batch, Detach, decode_payload
-from raftd.schema.levels import SILENCE_LEVEL
-from raftd.schema.users import Right
+from raftd.protocol.schema.commands import Batch, Detach, decode_payload
+from raftd.protocol.schema.users import Right
+from raftd.server.jobs.auth.permissions import has_right
+from raftd.server.jobs.machine import Effects, StateMachine
+from raftd.server.jobs.model.job import Job, SessionKey
+from raftd.server.jobs.model.job_events import BulkSessions, JobEventKind
+from raftd.server.jobs.model.session import ClientSession
 
 #: A period has ended during an outage if the next entry is more than this much later.
 _OUTAGE_MS = 1_000
@@ -42,7 +41,7 @@ def watch_silence(machine: StateMachine) -> None:
 
     def checked_apply(index: int, time_ms: int, data: bytes) -> Effects:
         interrupted.clear()
-        if machine.level < SILENCE_LEVEL or not machine.clients.sessions:
+        if not machine.clients.sessions:
             return apply(index, time_ms, data)
         interrupted.update(_find_interrupted_jobs(machine, time_ms))
         deadlines = {session: session.until_ms for session in machine.clients.sessions.values()}

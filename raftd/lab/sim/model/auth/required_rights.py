@@ -39,8 +39,8 @@ def check_operation(model: Model, key: Key, operation: list[Any]) -> Refusal:
     elif tag == _END_WORKER:
         required = [("operate", "*")]
     elif tag == _SET_POLICIES:
-        required = [("manage", tube) for tube, _, _ in args[0]]
-        required += [("put", policy[4]) for _, policy, _ in args[0] if policy and policy[4]]
+        required = [("manage", tube) for tube, *_ in args[0]]
+        required += [("put", policy[4]) for _, policy, *_ in args[0] if policy and policy[4]]
     elif tag == _REPLAY:
         selection, action, target, *_ = args
         required = [("manage", selection[0])]

@@ -21,10 +21,10 @@ from copy import deepcopy
 from fnmatch import fnmatchcase
 from typing import Any
 
-# Reply tags (`raftd/schema/replies.py`).
+# Reply tags (`raftd/protocol/schema/replies.py`).
 NOT_FOUND, LOGGED_IN, NOT_AUTHORIZED, OVER_QUOTA = 10, 37, 38, 39
 _ACCESS_REFUSED, _ACCESS_CHANGED = 53, 56
-# Tags of changes (`raftd/schema/users.py`).
+# Tags of changes (`raftd/protocol/schema/users.py`).
 _ADD_USER, _REMOVE_USER, _SET_PASSWORD, _ADD_GRANT, _REMOVE_GRANT = range(1, 6)
 _ADD_TOKEN, _REMOVE_TOKEN, _SET_QUOTA = range(6, 9)
 

@@ -1,0 +1,126 @@
+"""Results of finished jobs (docs/reference/job-behavior.md).
+
+A result expires at the time that the policy sets, unless it is evicted earlier
+(`capacity/eviction.py`). The results of a parent's children are a result set
+(`containers/result_sets.py`) until the parent is removed.
+
+If the policy sets no time, a result is a *default result*. Its handler may have returned it by
+accident, so it must cost others nothing: it is in no result set, counts toward no limit or quota,
+and has only the space that all other data leaves unused. It does not expire before its parent is
+removed, but can be evicted.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from typing import Annotated, NamedTuple
+
+from raftd.protocol.schema.levels import Since
+from raftd.server.jobs.capacity import sizes
+from raftd.server.jobs.capacity.kept_data import Kept
+from raftd.server.jobs.containers.result_sets import ResultSets
+from raftd.server.jobs.containers.sorted_pages import SortedPages
+
+#: The time for which a default result is kept.
+DEFAULT_RETAIN_MS = 3_600_000
+
+
+class FinishedJob(NamedTuple):
+    """A finished job.
+
+    `attempts` is the number of failed attempts. The result can be read until log time `until_ms`,
+    and for as long as it is kept for its `parent`. `owner` is the user who finished the job.
+    """
+
+    tube: str
+    attempts: int
+    finished_ms: int
+    until_ms: int
+    result: bytes
+    owner: str = ""
+    parent: int = 0
+    is_default: Annotated[bool, Since(13)] = False
+
+
+class FinishedJobs:
+    """Finished jobs in order of completion."""
+
+    def __init__(self, kept: Kept, result_sets: ResultSets) -> None:
+        self._kept = kept
+        self._result_sets = result_sets
+        self.jobs: OrderedDict[int, FinishedJob] = OrderedDict()
+        self.bytes = 0  # total size of the results
+        #: (until_ms, id) of the results that are not kept for a parent.
+        self.expiring: SortedPages[tuple[int, int]] = SortedPages()
+        #: (parent, id) of the default results that are kept for a parent.
+        self.unpinned: SortedPages[tuple[int, int]] = SortedPages()
+        #: The memory of the pinned results.
+        self.pinned_bytes = 0
+        #: The removed parents that still have results.
+        self.releasing: deque[int] = deque()
+
+    def find(self, id: int, now_ms: int) -> FinishedJob | None:
+        job = self.jobs.get(id)
+        return job if job is not None and (job.parent or now_ms < job.until_ms) else None
+
+    def add(self, id: int, job: FinishedJob, set_owner: str = "") -> None:
+        """Append a job. `set_owner` applies if its result is the first of a result set."""
+        if id in self.jobs:  # the job was restored, and has finished again
+            self.forget(id)
+        self.jobs[id] = job
+        self.bytes += len(job.result)
+        if job.parent and not job.is_default:
+            size_bytes = sizes.PINNED_RESULT + len(job.result)
+            pinned = self._result_sets.get_or_create(("", job.parent), set_owner)
+            self._result_sets.add(pinned, id, size_bytes)
+            pinned.finished_ms = job.finished_ms
+            self.pinned_bytes += size_bytes
+        else:
+            (self.unpinned if job.parent else self.expiring).add((job.parent or job.until_ms, id))
+            pool = self._kept.default_results if job.is_default else self._kept.results
+            size_bytes = sizes.RESULT + len(job.result)
+            self._kept.add(pool, job.owner, "result", (job.finished_ms, id), size_bytes)
+
+    def forget(self, id: int) -> None:
+        job = self.jobs.pop(id, None)
+        if job is None:
+            return
+        self.bytes -= len(job.result)
+        if job.parent and not job.is_default:
+            size_bytes = sizes.PINNED_RESULT + len(job.result)
+            pinned = self._result_sets.by_key["", job.parent]
+            self._result_sets.remove(pinned, id, size_bytes)
+            pinned.finished_ms = None
+            self.pinned_bytes -= size_bytes
+        else:
+            index = self.unpinned if job.parent else self.expiring
+            index.remove((job.parent or job.until_ms, id))
+            pool = self._kept.default_results if job.is_default else self._kept.results
+            size_bytes = sizes.RESULT + len(job.result)
+            self._kept.remove(pool, job.owner, "result", (job.finished_ms, id), size_bytes)
+
+    def remove_expired(self, now_ms: int) -> bool:
+        """Remove the result that expired first. Return whether one has expired."""
+        first = self.expiring.min()
+        if first is None or now_ms < first[0]:
+            return False
+        self.forget(first[1])
+        return True
+
+    def parent_removed(self, id: int) -> None:
+        if self._find_child(id) is not None:
+            self.releasing.append(id)
+
+    def release_next(self) -> None:
+        """Turn one result that was kept for a removed parent into an ordinary result."""
+        if (id := self._find_child(self.releasing[0])) is None:
+            self.releasing.popleft()
+        else:
+            self.add(id, self.jobs[id]._replace(parent=0))
+
+    def _find_child(self, parent: int) -> int | None:
+        """Return the id of a job whose result is kept for `parent`."""
+        if (pinned := self._result_sets.by_key.get(("", parent))) is not None:
+            return pinned.ids.at(0)
+        first = next(self.unpinned.from_item((parent, 0)), None)
+        return first[1] if first is not None and first[0] == parent else None

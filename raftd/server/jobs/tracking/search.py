@@ -1,0 +1,167 @@
+"""Searching for jobs in bounded pages.
+
+Each page scans the next jobs in id order, or the next records of a tube's history. A job that
+matches during the whole search is therefore found exactly once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from contextlib import suppress
+from typing import NamedTuple
+
+from raftd.common.limits import MAX_SEARCHED_BYTES, MAX_SEARCHED_JOBS
+from raftd.protocol.schema.operations import Headers
+from raftd.protocol.schema.search import Search
+from raftd.server.jobs.containers.job_records import JobRecord
+from raftd.server.jobs.model.job import Job, JobState, StoredBody
+from raftd.server.jobs.state import Queue
+from raftd.server.jobs.tracking.error_kinds import classify, find_last_error
+from raftd.server.jobs.workflows import parents_and_replacements
+
+#: The size with which the classification of an error counts toward `MAX_SEARCHED_BYTES`.
+_CLASSIFIED_BYTES = 16 << 10
+
+
+class SearchPage(NamedTuple):
+    """The jobs that one page has selected. Unless `is_done`, the next page starts after `after`."""
+
+    jobs: list[Job]
+    after: int
+    is_done: bool
+
+
+def select_jobs(
+    queue: Queue, search: Search, readable: Container[str], after: int, max_jobs: int
+) -> SearchPage:
+    """Return up to `max_jobs` of the next matching jobs from tubes in `readable`.
+
+    A body on disk counts as a match. The caller must load it, and check it with `body_contains`.
+    """
+    is_hidden = search.origin != "" and search.origin not in readable
+    tube = queue.tubes.get(search.tube)
+    if is_hidden or (not search.includes_dead_letters and (tube is None or not tube.jobs)):
+        return SearchPage([], after, is_done=True)
+    if search.is_newest_first:
+        ids = queue.jobs.ids_before(after or queue.last_id + 1, MAX_SEARCHED_JOBS)
+    else:
+        ids = queue.jobs.ids_after(after, MAX_SEARCHED_JOBS)
+    jobs: list[Job] = []
+    searched_bytes = 0
+    for id in ids:
+        job = queue.jobs[id]
+        if job.tube is not tube and not _has_died_in(queue, job, search, readable):
+            continue
+        if _has_state(queue, job, search):
+            searched_bytes += len(job.body) if search.body else 0
+            searched_bytes += _count_text(queue, job, search)
+            if _has_texts(queue, job, search):
+                jobs.append(job)
+            if len(jobs) >= max_jobs or searched_bytes >= MAX_SEARCHED_BYTES:
+                return SearchPage(jobs, id, is_done=False)
+    return SearchPage(jobs, ids[-1] if ids else after, len(ids) < MAX_SEARCHED_JOBS)
+
+
+class RecordPage(NamedTuple):
+    """The ids and records that one page has selected. `after` is the number of a record."""
+
+    records: list[tuple[int, JobRecord]]
+    after: int
+    is_done: bool
+
+
+def select_records(
+    queue: Queue, search: Search, now_ms: int, after: int, max_jobs: int
+) -> RecordPage:
+    """Return up to `max_jobs` of the next matching records in the history of a tube."""
+    history, searched_bytes = queue.policies.history, 0
+    found: list[tuple[int, JobRecord]] = []
+    scan = history.scan(search.tube, after, search.is_newest_first)
+    for count, (after, id) in enumerate(scan, 1):
+        record = history.find(id, now_ms)
+        if record is not None and search.outcome in ("any", record.outcome):
+            searched_bytes += record.measure()
+            if _matches_record(record, search):
+                found.append((id, record))
+        is_full = len(found) >= max_jobs or searched_bytes >= MAX_SEARCHED_BYTES
+        if is_full or count >= MAX_SEARCHED_JOBS:
+            return RecordPage(found, after, is_done=False)
+    return RecordPage(found, after, is_done=True)
+
+
+def _matches_record(record: JobRecord, search: Search) -> bool:
+    return (
+        search.group in ("", record.group)
+        and _contains(record.error, search.error)
+        and _has_headers(record.headers, search)
+        and body_contains(record.body, search.body)
+    )
+
+
+def body_contains(body: bytes, text: str) -> bool:
+    """Return whether a body contains `text`, ignoring case.
+
+    If the body is not UTF-8, only the case of ASCII letters is ignored.
+    """
+    if not text.isascii():  # otherwise comparing bytes is enough, and several times faster
+        with suppress(UnicodeDecodeError):
+            return _contains(body.decode(), text)
+    return not text or text.encode().lower() in body.lower()
+
+
+def _contains(whole: str, part: str) -> bool:
+    return part.casefold() in whole.casefold()
+
+
+def _has_died_in(queue: Queue, job: Job, search: Search, readable: Container[str]) -> bool:
+    """Return whether a search for dead jobs includes `job`, which is in another tube."""
+    return (
+        search.includes_dead_letters
+        and queue.policy_record(job).origin == search.tube
+        and job.tube.name in readable
+    )
+
+
+def _has_state(queue: Queue, job: Job, search: Search) -> bool:
+    if search.origin and queue.policy_record(job).origin != search.origin:
+        return False
+    if search.group and queue.workflows.find_group_name(job.id) != search.group:
+        return False
+    if search.parent and _find_parent_id(queue, job, search) != search.parent:
+        return False
+    if search.includes_dead_letters:
+        is_buried = search.state == "failed" and job.state is JobState.BURIED
+        return is_buried or queue.policy_record(job).dead_reason != ""
+    return not search.state or search.state == job.state.name.lower()
+
+
+def _find_parent_id(queue: Queue, job: Job, search: Search) -> int | None:
+    """Return the job's parent. Only a search for dead jobs includes children that have ended."""
+    if search.includes_dead_letters or search.origin:
+        return parents_and_replacements.find_parent_id(queue, job)
+    return queue.workflows.parent_ids.get(job.id)
+
+
+def _count_text(queue: Queue, job: Job, search: Search) -> int:
+    """Return an upper bound for the size of the error and headers that the search compares."""
+    error_bytes = len(queue.clients.errors.get(job.id) or "") if search.error else 0
+    error_bytes += _CLASSIFIED_BYTES if search.error_kind else 0
+    return error_bytes + (queue.tracking.find_details(job.id).size_bytes if search.headers else 0)
+
+
+def _has_texts(queue: Queue, job: Job, search: Search) -> bool:
+    if search.error and not _contains(queue.clients.errors.get(job.id) or "", search.error):
+        return False
+    if search.error_kind and classify(*find_last_error(queue, job)).id != search.error_kind:
+        return False
+    if search.headers and not _has_headers(queue.tracking.find_details(job.id).headers, search):
+        return False
+    return isinstance(job.body, StoredBody) or body_contains(job.body, search.body)
+
+
+def _has_headers(present: Headers, search: Search) -> bool:
+    headers = dict(present)
+    return all(
+        name in headers and value.casefold() in ("", headers[name].casefold())
+        for name, value in search.headers
+    )

@@ -1,0 +1,45 @@
+"""The lookup of a job's checkpoints, for the client protocol and HTTP."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from itertools import islice
+
+from raftd.common.limits import MAX_CHECKPOINTS_LISTED, MAX_DELIVERED_BYTES
+from raftd.protocol.wire import client as w
+from raftd.server.jobs.machine import StateMachine
+from raftd.server.jobs.workflows.journals import Journal
+
+
+def find_checkpoints(
+    machine: StateMachine, read: w.CheckpointsRequest, now_ms: int, readable: Container[str]
+) -> w.CheckpointsFound:
+    """Return the next checkpoints of a job in a `readable` tube."""
+    job = machine.jobs.get(read.job)
+    if job is None and read.includes_history:
+        return _find_recorded(machine, read, now_ms, readable)
+    if job is None or job.tube.name not in readable:
+        return w.CheckpointsFound(None)
+    checkpoints = (machine.workflows.journals.get(job.id) or Journal()).checkpoints
+    first = min(max(0, read.after), len(checkpoints))
+    page = islice(checkpoints.items(), first, first + MAX_CHECKPOINTS_LISTED)
+    found, size_bytes = [], 0
+    for name, (time_ms, run_ms, body) in page:
+        start = body[: read.body_bytes]
+        found.append(w.CheckpointInfo(name, max(0, now_ms - time_ms), run_ms, len(body), start))
+        if (size_bytes := size_bytes + len(start)) >= MAX_DELIVERED_BYTES:
+            break
+    return w.CheckpointsFound(found, len(checkpoints))
+
+
+def _find_recorded(
+    machine: StateMachine, read: w.CheckpointsRequest, now_ms: int, readable: Container[str]
+) -> w.CheckpointsFound:
+    record = machine.policies.history.find(read.job, now_ms)
+    if record is None or record.tube not in readable:
+        return w.CheckpointsFound(None)
+    found = [
+        w.CheckpointInfo(name, max(0, now_ms - time_ms), run_ms, size_bytes, b"")
+        for name, time_ms, run_ms, size_bytes in record.checkpoints[max(0, read.after) :]
+    ]
+    return w.CheckpointsFound(found, len(record.checkpoints))

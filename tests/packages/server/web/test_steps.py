@@ -1,0 +1,93 @@
+"""`/v1` on simulated nodes: checkpoints, signals and the timeline of a job."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftd.server.web.v1.types import MAX_U32
+from tests.packages.server.web.harness import create_listener, get, put
+
+
+@pytest.fixture
+def listener():
+    return create_listener()[1]
+
+
+def post(listener, path, **fields):
+    status, reply = listener.request("POST", f"/v1/jobs/{path}", fields)
+    assert status < 300, reply
+    return reply
+
+
+def list_rows(listener, id=1):
+    rows = get(listener, f"jobs/{id}/timeline")["rows"]
+    return [(row["name"], row["kind"], row["state"], row["value"]) for row in rows]
+
+
+def test_worker_stores_a_step_puts_a_child_and_waits_for_a_signal(listener):
+    put(listener)
+    (job,) = listener.reserve()
+    held = {"token": job["token"]}
+    replies = [post(listener, "1/checkpoints", **held, name="step:a", json=n) for n in (1, 2)]
+    assert (job["checkpoints"], [reply["is_stored"] for reply in replies]) == (0, [True, False])
+    child = {"tube": "packs", "json": {"item": "tea"}}
+    assert post(listener, "1/checkpoints", **held, name="child:b", child=child)["child"] == 2
+    assert get(listener, "jobs/2")["parent"] == 1
+    post(listener, "1/release", **held, delay_s=MAX_U32, until={"name": "signal:go", "seen": 2})
+    view = get(listener, "jobs/1")
+    assert (view["awaits"], view["checkpoints"], view["left_s"]) == ("signal:go", 2, None)
+    assert get(listener, "tubes/t")["ready"] == 0  # the figure of an autoscaler
+    assert list_rows(listener) == [
+        ("a", "step", "done", "1"),
+        ("b", "child", "started", ""),
+        ("go", "wait", "waiting", ""),
+    ]
+
+    replies = [post(listener, "1/signal", name="go", json=value) for value in (None, True)]
+    assert [reply["is_stored"] for reply in replies] == [True, False]
+    assert listener.reserve()[0]["checkpoints"] == 3
+    page = get(listener, "jobs/1/checkpoints?after=1")
+    found = [(each["name"], each["body"]) for each in page["checkpoints"]]
+    assert (found, page["more"]) == ([("child:b", "2"), ("signal:go", "null")], False)
+
+
+def test_timeline_shows_the_failed_step_and_outlasts_the_job(listener):
+    listener.request("PUT", "/v1/tubes/t/policy", {"history": True, "retain_s": 600})
+    put(listener)
+    held = {"token": listener.reserve()[0]["token"]}
+    post(listener, "1/checkpoints", **held, name="step:a", json="x" * 300)
+    post(listener, "1/checkpoints", **held, name="deadline:nap", json=5)
+    post(listener, "1/signal", name="nap")
+    post(listener, "1/checkpoints", **held, name="failure:b", json={"error": "no"})
+    post(listener, "1/dead-letter", **held, error='step "c: \\"d\\"": OSError: down')
+    assert list_rows(listener) == [
+        ("a", "step", "done", f'"{"x" * 199}…'),
+        ("nap", "wait", "elapsed", ""),
+        ("b", "step", "handled", '{"error":"no"}'),
+        ('c: "d"', "step", "failed", "OSError: down"),
+    ]
+    listener.request("DELETE", "/v1/jobs/1")
+    assert [row[2:] for row in list_rows(listener)[:2]] == [("done", ""), ("elapsed", "")]
+    assert listener.problem("GET", "/v1/jobs/1/checkpoints") == (404, "no-such-job")
+    assert post(listener, "1/signal", name="late") == {"is_stored": False}
+
+
+@pytest.mark.parametrize(
+    ("path", "fields", "problem"),
+    [
+        ("1/checkpoints", {"token": 9, "name": "step:a"}, (409, "stale-token")),
+        ("1/checkpoints", {"token": 1, "name": "a"}, (400, "bad-request")),
+        (
+            "1/checkpoints",
+            {"token": 1, "name": "child:a", "json": 1, "child": {"tube": "t", "body": ""}},
+            (400, "bad-request"),
+        ),
+        ("9/checkpoints", {"token": 1, "name": "step:a"}, (404, "no-such-job")),
+        ("9/signal", {"name": "a"}, (404, "no-such-job")),
+        ("1/signal", {"name": "a", "json": "x" * 1_100_000}, (413, "job-too-large")),
+    ],
+)
+def test_invalid_request_names_its_problem(listener, path, fields, problem):
+    put(listener)
+    listener.reserve()
+    assert listener.problem("POST", f"/v1/jobs/{path}", fields) == problem

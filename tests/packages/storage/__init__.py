@@ -1,1 +1,0 @@
-"""Tests of `raftd.storage` on a simulated disk, which loses data that was not synced."""
