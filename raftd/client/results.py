@@ -262,6 +262,7 @@ class JobInfo(HasBody, msgspec.Struct, frozen=True):
     awaits: str = ""
     traits: bytes = b""
     ttl: float | None = None
+    other_awaits: tuple[str, ...] = ()
 
     def __hash__(self) -> int:
         return hash((self.id, self.token))  # the default would fail on `headers`

@@ -261,6 +261,9 @@ MAX_CHILDREN_SCANNED = 1_000
 MAX_JOURNAL_BYTES = 16 << 20
 #: Maximum length of the name of a step, a wait or a child, in characters.
 MAX_STEP_NAME_LENGTH = 200
+#: Maximum number of further waits that a suspended job shows, and of children that can wake it.
+MAX_OTHER_WAITS = 20
+MAX_AWAITED_CHILDREN = 1_000
 #: Maximum number of checkpoints in a reply, and in the record of a finished job.
 MAX_CHECKPOINTS_LISTED = 1_000
 

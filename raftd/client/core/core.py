@@ -85,6 +85,9 @@ class Core(Subscriptions):
             self._pushed(id, reply, now_s)
         elif isinstance(reply, r.StopNotice):
             self._stop_notice_received(reply)
+        elif isinstance(reply, r.JournalNotice):
+            if reservation := self.reservations.get((reply.job, reply.token)):
+                reservation.report_signal()
         elif isinstance(reply, r.Jobs):
             self._release_unclaimed(reply.jobs)
         elif isinstance(reply, RaftdError) and id in self._subscriptions:

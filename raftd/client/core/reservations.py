@@ -10,6 +10,7 @@ from math import inf
 from random import Random
 
 import msgspec
+from msgspec.structs import replace
 
 from raftd.client.core.connection import Link, log
 from raftd.client.core.deletes import SEPARATE_DELETES, DeleteBatch
@@ -26,6 +27,7 @@ from raftd.common.errors import RaftdError
 from raftd.common.limits import MAX_JOBS_PER_OPERATION
 from raftd.protocol.schema import operations
 from raftd.protocol.schema import replies as r
+from raftd.protocol.schema.checkpoint_names import to_step_error
 
 #: Fraction of the time to run after which a reserved job is touched.
 _TOUCH_FRACTION = 1 / 3
@@ -113,6 +115,15 @@ class Reservation(msgspec.Struct, eq=False):
     timed_out: bool = False
     cancelled: bool = False
     on_cancelled: Callbacks = ()
+    #: Whether a task cleans up after the cancellation. The program then does not see `cancelled`.
+    is_cleaning_up: bool = False
+    #: Called in the client's thread when a signal may have arrived for the job.
+    on_signal: Callable[[], object] | None = None
+    #: The wait and the delay with which any failure suspends the job, instead of counting.
+    until: operations.Wakeup | None = None
+    until_ms: int = 0
+    #: The step that the error names if the attempt exceeds its time limit.
+    failed_step: str = ""
     #: The program's last progress report, which any thread can replace, and the last one sent.
     progress: tuple[float, str] | None = None
     sent_progress: tuple[float, str] | None = None
@@ -161,7 +172,26 @@ class Reservation(msgspec.Struct, eq=False):
         for callback in callbacks:
             notify(callback)
 
+    @property
+    def must_stop(self) -> bool:
+        """Whether a cancellation asks the program to stop working on the job."""
+        return self.cancelled and not self.is_cleaning_up
+
+    def complete(self, operation: operations.Operation) -> operations.Operation:
+        """Return the operation that finishes the job, with what its steps have recorded here."""
+        if type(operation) is operations.Fail and self.until and not operation.lacks_room:
+            return replace(operation, delay_ms=self.until_ms, until=self.until)
+        if type(operation) is operations.Release and self.is_cleaning_up:
+            return replace(operation, is_unfinished=True)
+        return operation
+
+    def report_signal(self) -> None:
+        if self.on_signal is not None:
+            notify(self.on_signal)
+
     def report_cancel(self) -> None:
+        if self.is_cleaning_up:
+            return
         self.cancelled = True
         callbacks, self.on_cancelled = self.on_cancelled, ()
         for callback in callbacks:
@@ -379,7 +409,10 @@ class ReservedJobs(Requests):
             done(lost_reservation(reservation))
             return
         error = describe_time_limit(reservation.job)
-        self._enqueue(operations.Fail([reservation.key], error=error, traceback=traceback), done)
+        if reservation.failed_step:
+            error = to_step_error(reservation.failed_step, error)
+        failure = operations.Fail([reservation.key], error=error, traceback=traceback)
+        self._enqueue(reservation.complete(failure), done)
         self._job_finished(reservation)
         self._send(now_s)
 
@@ -406,6 +439,8 @@ class ReservedJobs(Requests):
             done(Refused(f"job {reservation.job.id} is already finished"))
             return
         reservation.can_retry = False
+        if reservation.until or reservation.is_cleaning_up:
+            operation = reservation.complete(operation)
         reservation.failure = operation if isinstance(operation, _FAILURES) else None
         self._outcome_count += 1
         if self._outcome_count <= SEPARATE_DELETES or type(operation) is not operations.Delete:
@@ -446,7 +481,8 @@ class ReservedJobs(Requests):
     def release_if_held(self, reservation: Reservation, now_s: float) -> None:
         """Release a job that the program can no longer finish, because it was interrupted."""
         if self.is_held(reservation):
-            self.finish(reservation, operations.Release([reservation.key]), now_s, inf, ignore)
+            release = operations.Release([reservation.key], is_unfinished=True)
+            self.finish(reservation, release, now_s, inf, ignore)
 
     @abstractmethod
     def _job_finished(self, reservation: Reservation) -> None:
@@ -565,4 +601,4 @@ class ReservedJobs(Requests):
         for key in keys:
             self.reservations.pop(key, None)
         for batch in _batches(keys):
-            self._enqueue(operations.Release(batch))
+            self._enqueue(operations.Release(batch, is_unfinished=True))

@@ -111,7 +111,7 @@ class Subscriptions(ReservedJobs):
             subscription.unconfirmed_bytes += 4 * (len(name) + len(value))
         reservation = self._add_reservation(pushed.job, now_s, subscription)
         subscription.last_key = reservation.key
-        if reservation.cancelled:
+        if reservation.cancelled and not pushed.job.needs_cleanup:
             self._discard(reservation)
         else:
             subscription.ready.append(reservation)

@@ -55,7 +55,7 @@ class JobHandle(JobView, Generic[ClientT]):
     @property
     def cancelled(self) -> bool:
         """Whether the job was cancelled. Unless you delete it, it ends as `cancelled`."""
-        return self._reservation.cancelled
+        return self._reservation.must_stop
 
     @property
     def expired(self) -> bool:
@@ -87,12 +87,12 @@ class JobHandle(JobView, Generic[ClientT]):
         reservation = self._reservation
 
         def add() -> None:
-            if reservation.cancelled:
+            if reservation.must_stop:
                 notify(call)
             else:
                 reservation.on_cancelled += (call,)
 
-        if reservation.cancelled:
+        if reservation.must_stop:
             call()
         else:
             self._client._post(add)

@@ -38,7 +38,10 @@ DEATH = "death:"
 #: Written by the cluster, without a name: a kick has ended the backoffs of the steps. It is empty.
 KICK = "kick:"
 
-PREFIXES = STEP, FAILURE, SIGNAL, DEADLINE, CHILD, RESULT
+_FIRST_PREFIXES = STEP, FAILURE, SIGNAL, DEADLINE, CHILD, RESULT
+#: The prefixes that are followed by a name, and those that are not.
+NAMED = *_FIRST_PREFIXES, START, ERROR, MAILBOX, TIMEOUT
+UNNAMED = CANCEL, DEATH, KICK
 
 _NAME = re.compile(r"([^#/:]*)(?:#([1-9][0-9]{0,8}))?(?:/([1-9][0-9]{0,8}))?:(.*)", re.DOTALL)
 _STEP_ERROR = re.compile(r'step ("(?:[^"\\\x00-\x1f]|\\["\\bfnrt]|\\u[0-9a-f]{4})*"): ')
@@ -64,6 +67,11 @@ def parse(text: str) -> Name:
     if (match := _NAME.fullmatch(text)) is None:
         return Name("", text)
     return Name(match[1] + ":", match[4], int(match[2] or 1), int(match[3] or 0))
+
+
+def is_new(text: str) -> bool:
+    """Return whether a checkpoint's name has a form that feature level 12 does not know."""
+    return not text.startswith(_FIRST_PREFIXES)
 
 
 def split_name(name: str) -> tuple[str, str]:

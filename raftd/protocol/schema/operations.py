@@ -11,6 +11,7 @@ from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 
+from raftd.protocol.schema import checkpoint_names
 from raftd.protocol.schema.levels import Since, ValuesSince
 from raftd.protocol.schema.policy import PolicyChange
 from raftd.protocol.schema.worker_ids import WorkerId
@@ -307,6 +308,9 @@ class DeleteAndPut(_Operation, frozen=True, tag=28):
     unsent: Annotated[UnsentResult, Since(13, is_optional=True)] = ""
 
 
+_CheckpointName = Annotated[str, ValuesSince(13, checkpoint_names.is_new)]
+
+
 class Checkpoint(_Operation, frozen=True, tag=32):
     """Store `body` under `name` with a reserved job, unless the job already has that name.
 
@@ -320,7 +324,7 @@ class Checkpoint(_Operation, frozen=True, tag=32):
     since = 12
 
     job: JobAndToken
-    name: str
+    name: _CheckpointName
     body: bytes = b""
     child: Put | None = None
     resets_attempts: bool = False
@@ -342,14 +346,17 @@ class Wakeup(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     """The wait of a job for the checkpoint `name`. A signal or its last child ends its delay.
 
     There is no delay if the job has more than `seen` checkpoints, or if it waits for `children` and
-    all of them have ended.
+    all of them have ended. The delay also lasts only until one of `child_ids` has ended or died.
+    `others` are the names that the job's other branches wait for.
     """
 
     since = 12
 
-    name: str
+    name: _CheckpointName
     seen: int
     children: bool = False
+    others: Annotated[tuple[str, ...], Since(13, is_optional=True)] = ()
+    child_ids: Annotated[tuple[int, ...], Since(13)] = ()
 
 
 class CloseParents(_Operation, frozen=True, tag=27):
@@ -364,6 +371,9 @@ class Release(_Operation, frozen=True, tag=7):
     """Release jobs. A `pri` of None leaves the priority unchanged.
 
     With a delay or `is_snooze`, the jobs become retries. Otherwise, they keep their places.
+
+    Such a plain release also ends a job that was delivered with `needs_cleanup`, unless it has
+    `is_unfinished`: the client gives the job back, and another worker must clean up.
     """
 
     jobs: list[JobAndToken]
@@ -371,6 +381,7 @@ class Release(_Operation, frozen=True, tag=7):
     pri: int | None = None
     is_snooze: Annotated[bool, Since(11, is_optional=True)] = False
     until: Annotated[Wakeup | None, Since(12)] = None
+    is_unfinished: Annotated[bool, Since(13, is_optional=True)] = False
 
 
 class Fail(_Operation, frozen=True, tag=8):
@@ -382,6 +393,9 @@ class Fail(_Operation, frozen=True, tag=8):
 
     With `lacks_room`, or after a `DeleteAndPut` of this attempt was rejected for space or quota,
     the job is postponed without a failure.
+
+    With `until`, a step has failed that counts its own tries. The failure does not count toward
+    `max_attempts`, and the job is suspended for `delay_ms`.
     """
 
     jobs: list[JobAndToken]
@@ -391,6 +405,7 @@ class Fail(_Operation, frozen=True, tag=8):
     default_backoff: bool = False
     traceback: Annotated[str, Since(8, is_optional=True)] = ""
     lacks_room: Annotated[bool, Since(11, is_optional=True)] = False
+    until: Annotated[Wakeup | None, Since(13, is_optional=True)] = None
 
 
 class DeadLetter(_Operation, frozen=True, tag=23):
@@ -419,7 +434,10 @@ class Touch(_Operation, frozen=True, tag=10):
 
 
 class CancelJobs(_Operation, frozen=True, tag=24):
-    """Remove jobs. A reserved job is marked, and removed when its reservation ends."""
+    """Remove jobs. A reserved job is marked, and removed when its reservation ends.
+
+    A job whose steps have begun is delivered again instead, with `needs_cleanup`.
+    """
 
     since = 8
 

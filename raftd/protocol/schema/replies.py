@@ -141,6 +141,9 @@ class Checkpointed(_Reply, frozen=True, tag=90):
 
     `is_stored` is false if another value came first, or if the job of a signal has ended. `child`
     is the id of a new child, or 0. `is_last_attempt` replaces that of the delivery.
+
+    `count` is the number of the job's checkpoints after a new `Checkpoint`, or else 0. `must_pause`
+    replaces that of the delivery.
     """
 
     since = 12
@@ -148,6 +151,8 @@ class Checkpointed(_Reply, frozen=True, tag=90):
     is_stored: bool
     child: int = 0
     is_last_attempt: bool = False
+    count: Annotated[int, Since(13)] = 0
+    must_pause: Annotated[bool, Since(13)] = False
 
 
 class KeyReused(_Reply, frozen=True, tag=19):
@@ -206,9 +211,9 @@ class Job(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     `failures` is the number of failed attempts. `reserves` is the number of reservations, including
     the current one, or 0 if the node is too old to report it. `time_limit_ms` is 0 without a limit.
-    `is_cancelled` can be set only if the delivery is repeated. `parent` is 0 unless the job is a
-    child, and `children` is None unless it is a parent. `ttl_left_ms` is the rest of the job's time
-    to live, after which a client must release it instead of starting it.
+    `is_cancelled` is set only in a repeated delivery, or with `needs_cleanup`. `parent` is 0 unless
+    the job is a child, and `children` is None unless it is a parent. `ttl_left_ms` is the rest of
+    the job's time to live, after which a client must release it instead of starting it.
 
     `created_ms` is the log time of the put. With `is_last_attempt`, a failure of this attempt
     reaches `max_attempts` of the tube's current policy. Below feature level 12, both are None.
@@ -234,6 +239,10 @@ class Job(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: The number of checkpoints. With None, the job must not begin its steps.
     checkpoints: Annotated[int | None, Since(12)] = None
     traits: Annotated[bytes, Since(13)] = b""
+    #: Whether the job was cancelled after its steps had begun, and runs only to clean up.
+    needs_cleanup: Annotated[bool, Since(13)] = False
+    #: Whether the job must be postponed instead of starting a step or a child, for lack of room.
+    must_pause: Annotated[bool, Since(13)] = False
 
 
 class Jobs(_Reply, frozen=True, tag=23):
@@ -264,6 +273,19 @@ class StopNotice(_Reply, frozen=True, tag=60):
     job: int
     token: int
     reason: StopReason
+
+
+class JournalNotice(_Reply, frozen=True, tag=96):
+    """A signal has arrived for a reserved job, which now has `count` checkpoints.
+
+    This is sent with request id 0.
+    """
+
+    since = 13
+
+    job: int
+    token: int
+    count: int
 
 
 class UnchangedJobs(_Reply, frozen=True, tag=26):
@@ -397,6 +419,7 @@ OperationReply = (
     | Subscribed
     | Pushed
     | StopNotice
+    | JournalNotice
     | UnchangedJobs
     | Kicked
     | Paused

@@ -19,6 +19,7 @@ from raftd.common.limits import (
     DIGEST_BYTES,
     ERROR_KIND_LENGTH,
     FREE_TRAITS_BYTES,
+    MAX_AWAITED_CHILDREN,
     MAX_COPIED_BYTES,
     MAX_CREDIT,
     MAX_ERROR_LENGTH,
@@ -33,6 +34,7 @@ from raftd.common.limits import (
     MAX_KEY_LENGTH,
     MAX_KICKED_JOBS,
     MAX_LINK_KEYS,
+    MAX_OTHER_WAITS,
     MAX_PROGRESS_LENGTH,
     MAX_REPLAY_JOBS,
     MAX_SCHEDULE_NAME_LENGTH,
@@ -71,6 +73,7 @@ _MAX_ID = (1 << 63) - 1
 _FINGERPRINT_BYTES = 64
 _MAX_CRON_CHARACTERS = 200
 _MIN_EVERY_MS = 100
+_WRITTEN_BY_CLUSTER = checkpoint_names.DEATH[:-1], checkpoint_names.KICK[:-1]
 
 _USER = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{MAX_USER_NAME_LENGTH - 1}}}")
 _USER_NAME = (
@@ -106,6 +109,9 @@ def find_problem(value: operations.Operation | _Part) -> str:
             return problem
     if type(value) is operations.Unique and value.max_delay_ms and not value.replaces:
         return "max_delay: requires replace"
+    if type(value) is operations.Checkpoint and not value.is_imported:
+        is_reserved = value.name.startswith(_WRITTEN_BY_CLUSTER)
+        return "name: only the cluster writes death: and kick:" if is_reserved else ""
     return _check_put(value) if type(value) is operations.Put else ""
 
 
@@ -176,9 +182,11 @@ def _check_step_name(name: str, step: str) -> str:
 
 
 def _check_checkpoint_name(name: str, checkpoint: str) -> str:
-    prefix, step = checkpoint_names.split_name(checkpoint)
-    if prefix not in checkpoint_names.PREFIXES:
-        return f"{name}: must start with one of {' '.join(checkpoint_names.PREFIXES)}"
+    prefix, step, _, _ = checkpoint_names.parse(checkpoint)
+    if prefix in checkpoint_names.UNNAMED and not step:
+        return ""
+    if prefix not in checkpoint_names.NAMED:
+        return f"{name}: must start with one of {' '.join(checkpoint_names.NAMED)}"
     return _check_step_name(name, step)
 
 
@@ -364,6 +372,8 @@ _CHECKS: dict[str, _Check] = {
     "puts": _check_successors,
     "seen": _up_to(_U32),
     "until": _check_part,
+    "others": _unless_empty(_list_of(_check_checkpoint_name, MAX_OTHER_WAITS)),
+    "child_ids": _unless_empty(_list_of(_check_job_id, MAX_AWAITED_CHILDREN)),
     "child": _check_child,
     "reports": _check_reports,
     "link_keys": _check_link_keys,

@@ -637,6 +637,8 @@ _FIELDS_OF_LEVEL_12 = {
         (o.Delete, "unsent"),
         (o.DeleteAndPut, "unsent"),
         (o.StartJobs, "stop_ms"),
+        (o.Release, "is_unfinished"),
+        (o.Fail, "until"),
     )
 }
 

@@ -106,7 +106,7 @@ def _admit(
     return refusal
 
 
-def suspend(model: Model, job: Job, name: str, seen: int, children: bool = False) -> bool:
+def suspend(model: Model, job: Job, name: str, seen: int, children: bool = False, *_: Any) -> bool:
     """Begin the wait of a job that is being released. Return whether it has a delay."""
     job |= {"awaits": name, "suspended": True}
     policies.update_ttl_after_failure(model, job)

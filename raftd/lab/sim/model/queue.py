@@ -1134,6 +1134,7 @@ class Model:
         token: int,
         is_snooze: bool = False,
         until: list[Any] | None = None,
+        is_unfinished: bool = False,
     ) -> list[Any]:
         job = self.find_reserved(key, id, token)
         if job is None:

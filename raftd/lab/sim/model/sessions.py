@@ -761,6 +761,7 @@ def _fail(
     default_backoff: bool = False,
     traceback: str = "",
     lacks_room: bool = False,
+    until: list[Any] | None = None,
 ) -> None:
     can_repeat = policies.policy_field(model, job, "max_attempts") != 1
     if (lacks_room or job["lacks room"]) and can_repeat and model.level >= groups.TURNS_LEVEL:

@@ -84,6 +84,7 @@ class JobInfo(BaseMessage, frozen=True):
 
     `checkpoints` is their number. `awaits` is the name of the checkpoint that a suspended job
     waits for. Such a job is delayed, by at least `MIN_ENDLESS_PAUSE_MS` without a timeout.
+    `other_awaits` are the names that its other branches wait for.
 
     `ttl_ms` is the rest of the job's own time to live, or None if it has none.
     """
@@ -136,6 +137,7 @@ class JobInfo(BaseMessage, frozen=True):
     awaits: Annotated[str, Since(12)] = ""
     traits: Annotated[bytes, Since(13)] = b""
     ttl_ms: Annotated[int | None, Since(13)] = None
+    other_awaits: Annotated[tuple[str, ...], Since(13)] = ()
 
 
 class JobFound(BaseMessage, frozen=True, tag=46):

@@ -188,6 +188,7 @@ def release(
     pri: int | None,
     is_snooze: bool = False,
     until: o.Wakeup | None = None,
+    is_unfinished: bool = False,
 ) -> r.Released | Refusal:
     job = permissions.find_reserved_job(queue, session, id, token)
     if not isinstance(job, Job):
@@ -216,6 +217,7 @@ def fail(
     default_backoff: bool,
     traceback: str = "",
     lacks_room: bool = False,
+    until: o.Wakeup | None = None,
 ) -> r.Released | Refusal:
     job = permissions.find_reserved_job(queue, session, id, token)
     if not isinstance(job, Job):

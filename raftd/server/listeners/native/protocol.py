@@ -80,6 +80,7 @@ from raftd.server.node.leader.cron import find_time_problem
 from raftd.server.node.monitoring.members import describe_members
 
 _REQUEST_BYTES = 64
+_NOTICES = r.StopNotice, r.JournalNotice
 #: The feature level from which clients repeat rejected puts on another node.
 _MOVING_CLIENT_LEVEL = 8
 
@@ -436,8 +437,11 @@ class ClientProtocol(HelloProtocol):
                 self.login_ended()
                 return
             answer = self._operation_refused(id)
-        elif id == 0 and isinstance(reply, r.StopNotice) and self._level < reply.since:
+        elif id == 0 and isinstance(reply, _NOTICES) and self._level < reply.since:
             return
+        elif type(reply) is r.Checkpointed and self._level < FEATURE_LEVEL:
+            self._operations.pop(id, None)
+            answer = downgrade(reply, self._level)  # unknown fields take a slow path in the client
         elif isinstance(reply, r.OutOfMemory):
             answer = self._explain_rejection(self._operations.pop(id, None), reply)
         elif self._operations and type(reply) is not r.Subscribed:

@@ -21,7 +21,7 @@ from raftd.common.limits import (
     MAX_UNIQUE_KEY_LENGTH,
     MIN_ENDLESS_PAUSE_MS,
 )
-from raftd.protocol.schema.checkpoint_names import PREFIXES
+from raftd.protocol.schema.checkpoint_names import NAMED, UNNAMED
 from raftd.protocol.schema.figures import Figures
 from raftd.protocol.schema.policy import DeadReason
 from raftd.protocol.schema.replies import JobOutcome
@@ -77,8 +77,14 @@ TimeToLive = Annotated[
 GroupName = Annotated[
     str, Meta(max_length=MAX_GROUP_LENGTH, description="The name of a group, or empty for none.")
 ]
+_NUMBERS = "(#[1-9][0-9]{0,8})?(/[1-9][0-9]{0,8})?"
+_NAMED, _UNNAMED = ("|".join(each[:-1] for each in prefixes) for prefixes in (NAMED, UNNAMED))
 CheckpointName = Annotated[
-    str, Meta(pattern=rf"^({'|'.join(PREFIXES)})[\s\S]{{1,{MAX_STEP_NAME_LENGTH}}}$(?!\n)")
+    str,
+    Meta(
+        pattern=rf"^(({_NAMED}){_NUMBERS}:[\s\S]{{1,{MAX_STEP_NAME_LENGTH}}}"
+        rf"|({_UNNAMED}){_NUMBERS}:)$(?!\n)"
+    ),
 ]
 ErrorKindId = Annotated[str, Meta(min_length=ERROR_KIND_LENGTH, max_length=ERROR_KIND_LENGTH)]
 UniqueKey = Annotated[str, Meta(min_length=1, max_length=MAX_UNIQUE_KEY_LENGTH)]
