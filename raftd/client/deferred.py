@@ -119,7 +119,7 @@ class TwistedJob(JobHandle["TwistedClient"]):
         reservation.needs_successors, reservation.lacks_room = bool(put), False
         if put and (puts := workflows.to_puts(put)):
             return self._delete_and_put(puts, stored, wait)
-        delete = o.Delete(self._jobs, stored, None, reservation.unsent)
+        delete = o.Delete(self._jobs, stored, None, reservation.unsent, reservation.read_signals)
         call: Call[list[int] | None] = job_calls.change_reserved(reservation, delete, wait)
         return self._call(call)
 
@@ -521,13 +521,33 @@ class TwistedClient(TwistedDriver):
             for result in page:
                 yield result
 
-    def send_signal(self, id: int, name: str, *, json: object = UNSET) -> Deferred[bool]:
+    def send_signal(
+        self,
+        id: int,
+        name: str,
+        *,
+        json: object = UNSET,
+        repeats: bool = False,
+        key: Key | None = None,
+    ) -> Deferred[bool]:
         """Send the signal `name` to a job, which may wait for it now or later. Raises NotFound.
 
         Without the value `json`, the wait ends as at its timeout. Return False if
-        another value or the timeout came first, or if the job has ended."""
+        another value or the timeout came first, or if the job has ended.
+
+        With `repeats`, the signal is a mailbox, to which each value is appended. A send that
+        repeats the `key` of a recent one stores nothing, and returns True."""
         body = arguments.optional_body(None, json)
-        return self._call(checkpoints.send_signal(id, name, body))
+        return self._call(checkpoints.send_signal(id, name, body, repeats, key))
+
+    def replace_signal(
+        self, id: int, name: str, *, json: object, number: int = 1
+    ) -> Deferred[None]:
+        """Replace the value of a signal of a dead or buried job. Raises NotFound.
+
+        `number` selects a value of a mailbox, and counts from 1."""
+        body = arguments.optional_body(None, json)
+        return self._call(checkpoints.replace_signal(id, name, body, number))
 
     def checkpoints(self, id: int) -> Deferred[list[CheckpointInfo]]:
         """Return the values that the steps of a job have stored, oldest first. Raises NotFound.

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Generic, Literal, TypeVar
 
 from msgspec import Raw
 
-from raftd.client import Duration, JobInfo, JobResult, NotFound, RaftdError, ResultGone
+from raftd.client import Duration, JobInfo, JobResult, Key, NotFound, RaftdError, ResultGone
 from raftd.common.errors import reduce_error
 from raftd.tasks.clients import SharedClients
 from raftd.tasks.codec import CallCodec
@@ -79,7 +80,13 @@ class TaskJob(Generic[R]):
     """
 
     def __init__(
-        self, clients: SharedClients, tube: str, codec: CallCodec[R], id: int, is_new: bool
+        self,
+        clients: SharedClients,
+        tube: str,
+        codec: CallCodec[R],
+        id: int,
+        is_new: bool,
+        unique: Key | None = None,
     ) -> None:
         if not 0 < id <= _MAX_ID:
             raise NotFound(f"task {tube} has no job {id}")
@@ -90,6 +97,8 @@ class TaskJob(Generic[R]):
         self._clients = clients
         self._tube = tube
         self._codec = codec
+        #: The unique key by which the job was put or found.
+        self._unique = unique
 
     def __repr__(self) -> str:
         return f"<job {self.id} of task {self._tube}>"
@@ -166,17 +175,41 @@ class TaskJob(Generic[R]):
         self._check_task(client.peek(self.id))
         client.close_parent(self.id)
 
-    async def _signal(self, name: str, body: bytes) -> bool:
-        client = await self._clients.find_async()
-        self._check_task(
-            await client.peek(self.id) or await client.wait(self.id, _OUTCOME_TIMEOUT_S)
-        )
-        return await client.send_signal(self.id, name, json=Raw(body))
+    async def _signal(
+        self, name: str, body: bytes, repeats: bool = False, key: Key | None = None
+    ) -> bool:
+        client, id = await self._clients.find_async(), self.id
+        send = partial(client.send_signal, name=name, json=Raw(body), repeats=repeats, key=key)
+        if self._unique is None:
+            self._check_task(await client.peek(id) or await client.wait(id, _OUTCOME_TIMEOUT_S))
+        if self._unique is None or not repeats:
+            return await send(id)
+        while True:  # the job may have continued in a successor
+            with suppress(NotFound):
+                if await send(id):
+                    return True
+            holder = await client.get_unique(self._tube, self._unique)
+            if holder is None or holder.id == id:
+                return False
+            id = holder.id
 
-    def _signal_blocking(self, name: str, body: bytes) -> bool:
-        client = self._clients.find()
-        self._check_task(client.peek(self.id) or client.wait(self.id, _OUTCOME_TIMEOUT_S))
-        return client.send_signal(self.id, name, json=Raw(body))
+    def _signal_blocking(
+        self, name: str, body: bytes, repeats: bool = False, key: Key | None = None
+    ) -> bool:
+        client, id = self._clients.find(), self.id
+        send = partial(client.send_signal, name=name, json=Raw(body), repeats=repeats, key=key)
+        if self._unique is None:
+            self._check_task(client.peek(id) or client.wait(id, _OUTCOME_TIMEOUT_S))
+        if self._unique is None or not repeats:
+            return send(id)
+        while True:
+            with suppress(NotFound):
+                if send(id):
+                    return True
+            holder = client.get_unique(self._tube, self._unique)
+            if holder is None or holder.id == id:
+                return False
+            id = holder.id
 
     def _check_task(self, job: JobInfo | JobResult | None) -> None:
         source = job.origin if isinstance(job, JobInfo) else ""  # of a dead letter

@@ -18,7 +18,7 @@ from raftd.common.errors import RaftdError
 from raftd.protocol.schema import operations
 from raftd.protocol.schema import replies as r
 from raftd.protocol.wire import client as w
-from raftd.protocol.wire.validation import find_problem
+from raftd.protocol.wire.validation import describe_missing_retention, find_problem
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -80,6 +80,8 @@ class Call(msgspec.Struct, Generic[T_co], frozen=True):
         self.reject(reply)
         if isinstance(reply, r.JobTooBig):
             raise TooLarge("a job exceeds the cluster's size limit (max_job_size)")
+        if isinstance(reply, r.NotRetained):
+            raise Refused(describe_missing_retention(reply.tube))
         if isinstance(reply, r.TooMany):
             raise Refused(
                 "the session has too many waiting reserves, subscriptions, tubes or "

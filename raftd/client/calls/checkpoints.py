@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from math import ceil
 
 from raftd.client.calls import arguments, jobs
 from raftd.client.calls.base import Call, Page
 from raftd.client.calls.tracing import trace_put
 from raftd.client.calls.workflows import Successor, to_puts
-from raftd.client.errors import NotFound, TooLarge, TubeFull
+from raftd.client.errors import KeyReused, NotFound, TooLarge, TubeFull
 from raftd.client.results import CheckpointInfo
 from raftd.client.verdicts import Suspended
 from raftd.common.limits import ENDLESS_PAUSE_MS, MAX_JOURNAL_BYTES
@@ -30,10 +31,13 @@ def write(
     value: bytes | Successor,
     resets_attempts: bool,
     run_s: float = 0,
+    is_kept: bool = False,
 ) -> Call[Checkpointed]:
     """Store a value or put a child for a reserved job. The call raises StaleToken or TooLarge."""
     body, child = (value, None) if isinstance(value, bytes) else (b"", to_puts([value])[0])
-    checkpoint = operations.Checkpoint(job, name, body, child, resets_attempts, round(run_s * 1000))
+    checkpoint = operations.Checkpoint(
+        job, name, body, child, resets_attempts, round(run_s * 1000), is_kept=is_kept
+    )
 
     def reject(reply: object) -> None:
         if isinstance(reply, r.NotFound):
@@ -64,15 +68,33 @@ def postpone(job: operations.JobAndToken, reason: str) -> Suspended:
     return Suspended(reason, operations.Fail([job], error=reason, lacks_room=True))
 
 
-def send_signal(id: int, name: str, body: bytes) -> Call[bool]:
+def send_signal(
+    id: int, name: str, body: bytes, repeats: bool, key: arguments.Key | None
+) -> Call[bool]:
+    text = "" if key is None else arguments.key("key", key)
+    name = arguments.text("name", name)
+    signal = operations.Signal(jobs.check_id(id), name, body, bool(repeats), text)
+    missing = f"job {id} does not exist, or has ended too long ago"
+    return Call(signal, Checkpointed, lambda reply: reply.is_stored, _reject(signal, missing))
+
+
+def replace_signal(id: int, name: str, body: bytes, number: int) -> Call[None]:
+    name, number = arguments.text("name", name), arguments.count("number", number, 1 << 30)
+    signal = operations.Signal(jobs.check_id(id), name, body, replaces=number)
+    missing = f"job {id} is neither dead nor buried, or has no value {number} of signal {name!r}"
+    return Call(signal, Checkpointed, lambda reply: None, _reject(signal, missing))
+
+
+def _reject(signal: operations.Signal, missing: str) -> Callable[[object], None]:
     def reject(reply: object) -> None:
         if isinstance(reply, r.NotFound):
-            raise NotFound(f"job {id} does not exist, or has ended too long ago")
+            raise NotFound(missing)
+        if isinstance(reply, r.KeyReused):
+            raise KeyReused(f"the key {signal.key!r} was already used for another value")
         if isinstance(reply, r.JobTooBig):
-            raise TooLarge(f"the signal of {len(body):,} bytes {_TOO_LARGE}")
+            raise TooLarge(f"the signal of {len(signal.body):,} bytes {_TOO_LARGE}")
 
-    signal = operations.Signal(jobs.check_id(id), arguments.text("name", name), body)
-    return Call(signal, Checkpointed, lambda reply: reply.is_stored, reject)
+    return reject
 
 
 def read(

@@ -17,7 +17,7 @@ from raftd.protocol.schema.operations import LinkKeys
 
 Method = TypeVar("Method", bound=Callable[..., object])
 
-Until = Literal["deleted", "reserved"]
+Until = Literal["deleted", "reserved", "forgotten"]
 
 
 class JobOptions(TypedDict, total=False):
@@ -62,6 +62,7 @@ class PutOptions(KeyedOptions, total=False):
 
 class _KeyLifetime(TypedDict, total=False):
     #: When the unique key is released: when its job is deleted or dead, or is first reserved.
+    #: With "forgotten", a dead job keeps it, and so does an ended job for the tube's `retain_s`.
     until: Until
     #: The maximum time for which the unique key blocks other jobs.
     unique_for: Duration | None

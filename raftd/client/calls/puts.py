@@ -132,11 +132,12 @@ def _reject_put(put: operations.Put, reply: object) -> None:
 def _to_unique(options: AllOptions) -> operations.Unique:
     """Return the unique key of a put, with its options. Raises Refused."""
     until, replaces = options.get("until", "deleted"), bool(options.get("replace"))
-    arguments.check_choice("until", until, "deleted", "reserved")
+    arguments.check_choice("until", until, "deleted", "reserved", "forgotten")
     for_ms = positive_milliseconds("unique_for", options.get("unique_for"))
     max_delay_ms = positive_milliseconds("max_delay", options.get("max_delay"))
     key = arguments.key("unique", options["unique"])
-    return operations.Unique(key, until == "reserved", for_ms, replaces, max_delay_ms)
+    is_lasting = until == "forgotten"
+    return operations.Unique(key, until == "reserved", for_ms, replaces, max_delay_ms, is_lasting)
 
 
 def _delay_until(run_at: datetime, delay: Duration) -> Duration:

@@ -20,10 +20,10 @@ _MIN_IN_FLIGHT_FOR_BATCHING = 4
 
 
 def can_batch(delete: operations.Delete) -> bool:
-    """Return whether a delete has no large or unsent result, and no report of an error."""
+    """Return whether a delete has no large or unsent result, read signals or reported error."""
     if delete.reports and any(one.error or one.traceback for one in delete.reports.values()):
         return False
-    return len(delete.result) <= SMALL_RESULT_BYTES and not delete.unsent
+    return len(delete.result) <= SMALL_RESULT_BYTES and not (delete.unsent or delete.read_signals)
 
 
 class DeleteBatch:
@@ -35,6 +35,8 @@ class DeleteBatch:
         self._with_results: list[tuple[operations.Delete, Done]] = []
         self._reports: dict[int, operations.AttemptReport] = {}
         self._total = 0
+        #: Whether all deletes without a result state that their jobs have read no signal.
+        self._reports_signals = True
 
     def add(self, delete: operations.Delete, done: Done) -> bool:
         """Add the delete of one job. Return False if it must be sent on its own."""
@@ -45,6 +47,7 @@ class DeleteBatch:
             self._with_results.append((delete, done))
         else:
             self._callbacks[delete.jobs[0]] = done
+            self._reports_signals &= delete.read_signals is not None
             if delete.reports:
                 self._reports |= delete.reports
         self.count += 1
@@ -72,10 +75,12 @@ class DeleteBatch:
         """Return the deletes without results as one, and a callback that splits its reply."""
         callbacks, self._callbacks = self._callbacks, {}
         reports, self._reports = self._reports, {}
+        read: operations.ReadSignals | None = {} if self._reports_signals else None
+        self._reports_signals = True
 
         def reply_received(reply: object) -> None:
             missed = set(find_expired_reservations(callbacks, reply))
             for (id, token), done in callbacks.items():
                 done(r.UnchangedJobs([id] if (id, token) in missed else []) if missed else reply)
 
-        return operations.Delete(list(callbacks), reports=reports or None), reply_received
+        return operations.Delete(list(callbacks), b"", reports or None, "", read), reply_received

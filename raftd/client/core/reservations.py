@@ -96,6 +96,8 @@ class Reservation(msgspec.Struct, eq=False):
     lacks_room: bool = False
     #: Why a worker deletes the job without the value that its handler has returned.
     unsent: operations.UnsentResult = ""
+    #: The signals that the job's steps have read. A delete reports them.
+    read_signals: operations.ReadSignals | None = None
     #: The operation with which the program has finished the job, if that reports an error.
     failure: operations.Fail | operations.Bury | operations.DeadLetter | None = None
     #: Whether the job's death is no error to log: its framework has logged it, or expects it.

@@ -23,7 +23,9 @@ FAILURE = "failure:"
 SIGNAL = "signal:"
 #: The timeout of a wait or the length of a sleep, in milliseconds from the time of the checkpoint.
 DEADLINE = "deadline:"
-#: The mark that all signals of this name are appended. It is empty.
+#: Written by the cluster before the first value of a step that is kept. It is empty.
+KEEP = "keep:"
+#: The mark that all signals of this name are appended. Workers ignore its value.
 MAILBOX = "mailbox:"
 #: The end of a wait for a mailbox without a value. It is empty.
 TIMEOUT = "timeout:"

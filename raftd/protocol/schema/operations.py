@@ -51,6 +51,9 @@ class Unique(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     With `replaces`, the new job takes the id and the place of the job that has the key. If that job
     is reserved, the new job takes only the key, and waits until that job has ended. The delay ends
     at most `max_delay_ms` (0: no limit) after the first of the replaced jobs was put.
+
+    With `is_lasting`, the job keeps the key while it is dead, and for the tube's `retain_ms` after
+    its end. The put is rejected if the tube's policy does not set that time.
     """
 
     key: str
@@ -58,6 +61,7 @@ class Unique(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     for_ms: int = 0
     replaces: Annotated[bool, Since(8)] = False
     max_delay_ms: Annotated[int, Since(8)] = 0
+    is_lasting: Annotated[bool, Since(13)] = False
 
 
 class LinkKeys(NamedTuple):
@@ -263,17 +267,22 @@ class AttemptReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
 #: Why a worker sends no result although its handler has returned a value, or "".
 UnsentResult = Literal["", "too-large", "unconvertible"]
 
+#: For each name of a signal, the number of its values that a job has read.
+ReadSignals = dict[str, int]
+
 
 class Delete(_Operation, frozen=True, tag=6):
     """Delete jobs. `result` is stored unless the tube's policy discards results.
 
-    `reports` are by job id. If there are several, none can have an error or a traceback.
+    `reports` are by job id. If there are several, none can have an error or a traceback. With
+    `read_signals`, the record of a job lists the signals that it has not read.
     """
 
     jobs: list[JobAndToken]
     result: Annotated[bytes, Since(4)] = b""
     reports: Annotated[dict[int, AttemptReport] | None, Since(9, is_optional=True)] = None
     unsent: Annotated[UnsentResult, Since(13, is_optional=True)] = ""
+    read_signals: Annotated[ReadSignals | None, Since(13, is_optional=True)] = None
 
 
 class ReportAttempt(_Operation, frozen=True, tag=29):
@@ -297,7 +306,8 @@ class DeleteAndPut(_Operation, frozen=True, tag=28):
     is false.
 
     A successor can take over the unique key of the job, or have a free one. If another job holds
-    it, the reply is `KeyReused`.
+    it, the reply is `KeyReused`. With `read_signals`, the successor that takes over the key also
+    receives the job's mailboxes and unread signals.
     """
 
     since = 8
@@ -306,6 +316,7 @@ class DeleteAndPut(_Operation, frozen=True, tag=28):
     puts: Annotated[list[Put], _WITH_UNIQUE_KEY]
     result: bytes = b""
     unsent: Annotated[UnsentResult, Since(13, is_optional=True)] = ""
+    read_signals: Annotated[ReadSignals | None, Since(13, is_optional=True)] = None
 
 
 _CheckpointName = Annotated[str, ValuesSince(13, checkpoint_names.is_new)]
@@ -319,6 +330,8 @@ class Checkpoint(_Operation, frozen=True, tag=32):
 
     With `is_imported`, the job must instead be buried and never have been reserved. The user needs
     the right `manage`, and the token is ignored.
+
+    With `is_kept`, the last value of the step's name stays with the job's result.
     """
 
     since = 12
@@ -330,16 +343,27 @@ class Checkpoint(_Operation, frozen=True, tag=32):
     resets_attempts: bool = False
     run_ms: int = 0
     is_imported: Annotated[bool, Since(13)] = False
+    is_kept: Annotated[bool, Since(13)] = False
 
 
 class Signal(_Operation, frozen=True, tag=33):
-    """Store `body` as the checkpoint "signal:NAME" unless that exists, and wake the job."""
+    """Store `body` as the checkpoint "signal:NAME" unless that exists, and wake the job.
+
+    With `repeats`, or if the job has a mailbox of that name, the value is appended instead. A send
+    with a recently used `key` is not stored again, even in a successor of the job.
+
+    `replaces` is the number of a stored value, from 1, whose place `body` takes. The job must be
+    dead or buried, and the user needs the right `manage`.
+    """
 
     since = 12
 
     id: int
     name: str
     body: bytes
+    repeats: Annotated[bool, Since(13)] = False
+    key: Annotated[str, Since(13)] = ""
+    replaces: Annotated[int, Since(13)] = 0
 
 
 class Wakeup(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):

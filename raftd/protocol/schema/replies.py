@@ -159,6 +159,14 @@ class KeyReused(_Reply, frozen=True, tag=19):
     """The idempotency key was used for a different request, or a successor's unique key is held."""
 
 
+class NotRetained(_Reply, frozen=True, tag=100):
+    """No job was put: a lasting key requires the policy of `tube` to set `retain_ms`."""
+
+    since = 13
+
+    tube: str
+
+
 class NotEmpty(_Reply, frozen=True, tag=20):
     """The tube still has `count` jobs."""
 
@@ -413,6 +421,7 @@ OperationReply = (
     | ResultRecordStored
     | Checkpointed
     | KeyReused
+    | NotRetained
     | JobTooBig
     | OutOfMemory
     | Jobs

@@ -31,6 +31,7 @@ from raftd.common.limits import (
     MAX_JOBS_PER_OPERATION,
     MAX_JOBS_PER_PUT,
     MAX_JOBS_PER_RESERVE,
+    MAX_JOURNAL_BYTES,
     MAX_KEY_LENGTH,
     MAX_KICKED_JOBS,
     MAX_LINK_KEYS,
@@ -73,6 +74,8 @@ _MAX_ID = (1 << 63) - 1
 _FINGERPRINT_BYTES = 64
 _MAX_CRON_CHARACTERS = 200
 _MIN_EVERY_MS = 100
+#: More signals than the checkpoints of a job can hold.
+_MAX_READ_SIGNALS = MAX_JOURNAL_BYTES >> 8
 _WRITTEN_BY_CLUSTER = checkpoint_names.DEATH[:-1], checkpoint_names.KICK[:-1]
 
 _USER = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{MAX_USER_NAME_LENGTH - 1}}}")
@@ -109,10 +112,26 @@ def find_problem(value: operations.Operation | _Part) -> str:
             return problem
     if type(value) is operations.Unique and value.max_delay_ms and not value.replaces:
         return "max_delay: requires replace"
+    if type(value) is operations.Unique and value.is_lasting and _frees_key_early(value):
+        return "until: forgotten cannot be combined with replace or unique_for"
+    if type(value) is operations.Signal and value.replaces and (value.repeats or value.key):
+        return "replace: cannot be combined with repeats or key"
     if type(value) is operations.Checkpoint and not value.is_imported:
         is_reserved = value.name.startswith(_WRITTEN_BY_CLUSTER)
         return "name: only the cluster writes death: and kick:" if is_reserved else ""
     return _check_put(value) if type(value) is operations.Put else ""
+
+
+def describe_missing_retention(tube: str) -> str:
+    """Return the error for the reply `NotRetained`."""
+    return (
+        f"until: forgotten keeps the key for retain_s after the job's end, but tube {tube!r} has "
+        "no retain_s above 0; set it in the task's options or in the tube's policy"
+    )
+
+
+def _frees_key_early(unique: operations.Unique) -> bool:
+    return unique.until_reserved or unique.replaces or unique.for_ms > 0
 
 
 def _check_put(put: operations.Put) -> str:
@@ -121,6 +140,8 @@ def _check_put(put: operations.Put) -> str:
         return "unique: requires a single job"
     if put.unique is not None and (put.parent or put.open_ms):
         return "unique: cannot be used for a parent or a child"
+    if put.unique and put.unique.is_lasting and put.tube.startswith(RESULT_TUBE_PREFIX):
+        return "until: forgotten cannot be used in a tube of results"
     if put.open_ms and (len(put.jobs) != 1 or put.copy_to):
         return "a parent must be a single job"
     if put.is_buried and (put.unique or put.parent or put.open_ms or _has_delay(put)):
@@ -188,6 +209,13 @@ def _check_checkpoint_name(name: str, checkpoint: str) -> str:
     if prefix not in checkpoint_names.NAMED:
         return f"{name}: must start with one of {' '.join(checkpoint_names.NAMED)}"
     return _check_step_name(name, step)
+
+
+def _check_read_signals(name: str, counts: operations.ReadSignals) -> str:
+    if len(counts) > _MAX_READ_SIGNALS:
+        return f"{name}: must have at most {_MAX_READ_SIGNALS:,} items"
+    problems = (_check_step_name(name, k) or _check_range(name, n, _U32) for k, n in counts.items())
+    return next(filter(None, problems), "")
 
 
 def _check_reports(name: str, reports: dict[int, operations.AttemptReport]) -> str:
@@ -376,6 +404,7 @@ _CHECKS: dict[str, _Check] = {
     "child_ids": _unless_empty(_list_of(_check_job_id, MAX_AWAITED_CHILDREN)),
     "child": _check_child,
     "reports": _check_reports,
+    "read_signals": _check_read_signals,
     "link_keys": _check_link_keys,
     "set_name": _max_length(MAX_SET_NAME_LENGTH),
     "task": _max_length(MAX_TASK_NAME_LENGTH),
@@ -416,6 +445,7 @@ _SPECIAL_CHECKS: dict[tuple[type, str], _Check] = {
     (operations.Checkpoint, "name"): _check_checkpoint_name,
     (operations.Wakeup, "name"): _check_checkpoint_name,
     (operations.Signal, "name"): _check_step_name,
+    (operations.Signal, "replaces"): _up_to(_MAX_READ_SIGNALS),
     (operations.Reserve, "count"): partial(_check_count, maximum=MAX_JOBS_PER_RESERVE),
     (operations.Kick, "count"): partial(_check_count, maximum=MAX_KICKED_JOBS),
     (operations.Selection, "error"): _max_length(MAX_SEARCH_LENGTH),

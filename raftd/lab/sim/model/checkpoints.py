@@ -38,6 +38,7 @@ def store(
     resets_attempts: bool = False,
     run_ms: int = 0,
     is_imported: bool = False,
+    is_kept: bool = False,
 ) -> list[Any]:
     if is_imported:
         job = model.jobs.get(reservation[0])
@@ -72,7 +73,7 @@ def store(
     return [_CHECKPOINTED, True, child_id, policies.is_last_attempt(model, job)]
 
 
-def signal(model: Model, key: Key, id: int, name: str, body: bytes) -> list[Any]:
+def signal(model: Model, key: Key, id: int, name: str, body: bytes, *_: Any) -> list[Any]:
     job, name = model.jobs.get(id), f"signal:{name}"
     if job is None:
         has_ended = id in model.endings and id not in model.inherited

@@ -109,7 +109,7 @@ def _put_new(model: Model, key: Key, put: PutFields) -> list[Any]:
             is_pinned = capacity.is_needed_by_chord(put.tube, name, body)
         set_name = budgets.find_set_name(put.tube, name) if is_pinned else ""
         return _put_record(model, key, put, cost, not is_pinned, set_name)
-    if put.unique and any(put.unique[3:]):
+    if put.unique and any(put.unique[3:5]):
         return _put_replacing(model, key, put, old, cost)
     if old is not None:
         return _put_duplicate(model, key, put, old, cost)
@@ -360,6 +360,7 @@ def delete_and_put(
     operations: list[Any],
     result: bytes = b"",
     unsent: str = "",
+    read: dict[str, int] | None = None,
 ) -> list[Any]:
     id, token = reservation
     refusal = access.require_reservation(model, key, id, token) if model.users else None
@@ -402,5 +403,5 @@ def delete_and_put(
             model.parents[job["parent"]].setdefault("loss", "result-evicted")
     ids = [model.insert(single, *new) for put in puts for single, new in put.split()]
     capacity.record_depths(model, cost, ids[0])
-    model.run_line_command(_DELETE, key, id, token, result, unsent)
+    model.run_line_command(_DELETE, key, id, token, result, unsent, read)
     return [_INSERTED_MANY, ids[0], len(ids), False]

@@ -1104,6 +1104,7 @@ class Model:
         token: int,
         result: bytes = b"",
         unsent: str = "",
+        read: dict[str, int] | None = None,
     ) -> list[Any]:
         job = self.jobs.get(id)
         if job is None or (

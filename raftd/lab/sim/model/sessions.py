@@ -707,7 +707,7 @@ def _for_each_job(tag: int, change: Any) -> Any:
 
     def apply(model: Model, session: Session, id: int, jobs: list[Any], *args: Any) -> list[Any]:
         key, jobs = session["key"], [[job] if isinstance(job, int) else job for job in jobs]
-        args = args[::2] if tag == DELETE else args  # reports do not affect the state
+        args = args[:1] + args[2:] if tag == DELETE else args  # reports do not affect the state
         if tag == DELETE and (refusal := puts.admit_results(model, key, jobs, *args[:1])):
             return refusal
         named = {job[0]: model.jobs[job[0]] for job in jobs if job[0] in model.jobs}

@@ -47,6 +47,7 @@ from raftd.protocol.wire.client.encoding import (
 )
 from raftd.protocol.wire.client.jobs import (
     Awaited,
+    AwaitedStep,
     CheckpointInfo,
     CheckpointsFound,
     CheckpointsRequest,
@@ -67,6 +68,8 @@ from raftd.protocol.wire.client.jobs import (
     NextRequest,
     ResultFound,
     ResultRequest,
+    StepValuesFound,
+    StepValuesRequest,
     UniqueRequest,
     Waited,
     WaitReason,

@@ -10,8 +10,19 @@ from raftd.protocol.schema.replies import Children, JobOutcome
 from raftd.protocol.schema.search import Search
 from raftd.protocol.wire.client.base import BaseMessage, BaseRequest
 
+
+class AwaitedStep(BaseMessage, frozen=True):
+    """A value of the step `name` of a job, beyond the first `after`."""
+
+    since = 13
+
+    job: int
+    name: str
+    after: int
+
+
 #: The id of a job; or the tube and the unique key of a result record, and `WaitRequest.after`.
-Awaited = int | tuple[str, str, int]
+Awaited = int | tuple[str, str, int] | AwaitedStep
 
 
 class JobRequest(BaseRequest, frozen=True, tag=22):
@@ -239,6 +250,9 @@ class WaitRequest(BaseRequest, frozen=True, tag=36):
     With `value`, the tube and the unique key of a framework's result record, wait until that result
     record exists. The outcome is then "done", and the result is its body unless that is in a body
     file. A result record with the id `after` counts as absent.
+
+    With `step`, the wait also ends, as "done" without a result, when the job has more than `after`
+    values of that step.
     """
 
     since = 8
@@ -247,9 +261,12 @@ class WaitRequest(BaseRequest, frozen=True, tag=36):
     timeout_ms: int = 0
     value: Annotated[tuple[str, str] | None, Since(9)] = None
     after: Annotated[int, Since(10, is_optional=True)] = 0
+    step: Annotated[str, Since(13)] = ""
 
     @property
     def awaited(self) -> Awaited:
+        if self.step:
+            return AwaitedStep(self.job, self.step, self.after)
         return self.job if self.value is None else (*self.value, self.after)
 
 
@@ -342,6 +359,35 @@ class CheckpointsFound(BaseMessage, frozen=True, tag=91):
 
     checkpoints: list[CheckpointInfo] | None
     total: int = 0
+
+
+class StepValuesRequest(BaseRequest, frozen=True, tag=101):
+    """Request the values of a job's step `name` after the first `after`, or with -1 the newest.
+
+    The reply is a `StepValuesFound`.
+    """
+
+    since = 13
+
+    job: int
+    name: str
+    after: int = 0
+
+
+class StepValuesFound(BaseMessage, frozen=True, tag=102):
+    """The next of `total` values, oldest first, or None if there is no such job.
+
+    `after` continues behind them. `has_ended` is set if the job has ended, is dead or is buried. A
+    job that has left the queue has at most the last value. `tube` is as in `Waited`.
+    """
+
+    since = 13
+
+    values: list[bytes] | None
+    after: int = 0
+    total: int = 0
+    has_ended: bool = False
+    tube: str = ""
 
 
 class JobEventsRequest(BaseRequest, frozen=True, tag=26):

@@ -52,14 +52,17 @@ def may_have_deletes(requests: list[SessionRequest]) -> bool:
 def _are_alike(requests: list[Any]) -> bool:
     """Return whether the deletes have ascending ids, one job with a token each, and no options.
 
-    Either all of them must have a result, or none.
+    Either all of them must have a result, or none. The same applies to empty `read_signals`.
     """
     last_id, has_result = 0, requests[0].what.result != b""
+    read: o.ReadSignals | None = None if requests[0].what.read_signals is None else {}
     for request in requests:
         jobs, result = request.what.jobs, request.what.result
         if request.id <= last_id or len(jobs) != 1 or not jobs[0][1]:
             return False
-        if (result != b"") is not has_result or request.what != o.Delete(jobs, result):
+        if (result != b"") is not has_result or request.what != o.Delete(
+            jobs, result, None, "", read
+        ):
             return False
         last_id = request.id
     return True
