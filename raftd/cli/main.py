@@ -27,6 +27,7 @@ from raftd.cli.jobs.kick import kick
 from raftd.cli.jobs.parent import parent
 from raftd.cli.jobs.peek import peek
 from raftd.cli.jobs.put import put
+from raftd.cli.jobs.read import read
 from raftd.cli.jobs.release import release
 from raftd.cli.jobs.replay import replay
 from raftd.cli.jobs.reserve import reserve
@@ -67,6 +68,7 @@ SECTIONS: dict[str, list[click.Command]] = {
         delete,
         kick,
         signal,
+        read,
         parent,
         tube,
         schedule,

@@ -72,6 +72,7 @@ if TYPE_CHECKING:
         ScheduleInfo,
         Stats,
         Step,
+        StepValues,
         UniquePutResult,
     )
     from raftd.client.retry import Duration, Retry
@@ -148,6 +149,7 @@ __all__ = [
     "StaleToken",
     "Stats",
     "Step",
+    "StepValues",
     "Successor",
     "SuccessorOptions",
     "TimedOut",

@@ -16,6 +16,7 @@ hello
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Self, Unpack
 
@@ -45,6 +46,7 @@ from raftd.client.errors import (
     NO_ROOM_ERRORS,
     NotAuthorized,
     OutcomeUnknown,
+    TimedOut,
     Unreachable,
 )
 from raftd.client.results import (
@@ -56,6 +58,7 @@ from raftd.client.results import (
     ScheduleInfo,
     Stats,
     Step,
+    StepValues,
     UniquePutResult,
 )
 from raftd.client.retry import Duration
@@ -528,6 +531,25 @@ class AsyncClient(AsyncDriver):
         body = arguments.optional_body(None, json)
         await self._call(checkpoints.replace_signal(id, name, body, number))
 
+    async def read_step(
+        self, id: int, name: str, *, after: int = 0, timeout: Duration | None = 0
+    ) -> StepValues[bytes]:
+        """Return the values of a job's step after the first `after`, as JSON. Raises NotFound.
+
+        With `after=-1`, return only the newest. If there is none, wait up to `timeout` seconds for
+        one. After the job's end, only the last value of a step with `keep=True` remains."""
+        timeout_s = None if timeout is None else arguments.milliseconds("timeout", timeout) / 1000
+        found = await self._call(checkpoints.read_step(id, name, after))
+        if not (found.values or found.has_ended or timeout_s == 0):
+            with suppress(TimedOut):
+                await self._call(checkpoints.wait_for_step(id, name, after, timeout_s))
+            found = await self._call(checkpoints.read_step(id, name, after))
+        values, total = list(found.values or ()), found.total
+        while found.values and found.after < total:
+            found = await self._call(checkpoints.read_step(id, name, found.after))
+            values += found.values or ()
+        return StepValues(values, found.after, found.has_ended)
+
     def checkpoints(self, id: int) -> AsyncIterator[CheckpointInfo]:
         """Return the values that the steps of a job have stored, oldest first. Raises NotFound.
 
@@ -692,7 +714,8 @@ class AsyncClient(AsyncDriver):
     async def get_unique(self, tube: str, key: Key) -> JobInfo | None:
         """Return the job with a unique key, or None.
 
-        If no job has the key now and the tube has a `history`, return the newest that had it."""
+        A job that has ended is found while its key lasts. If no job has the key now and the tube
+        has a `history`, return the newest that had it."""
         return await self._call(job_calls.peek_unique(tube, key, includes_history=True))
 
     async def result(self, id: int) -> JobResult | None:

@@ -20,6 +20,7 @@ SystemExit: 0
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Self, Unpack
 
@@ -55,6 +56,7 @@ from raftd.client.errors import (
     NO_ROOM_ERRORS,
     NotAuthorized,
     OutcomeUnknown,
+    TimedOut,
     Unreachable,
 )
 from raftd.client.results import (
@@ -66,6 +68,7 @@ from raftd.client.results import (
     ScheduleInfo,
     Stats,
     Step,
+    StepValues,
     UniquePutResult,
 )
 from raftd.client.retry import Duration
@@ -549,6 +552,26 @@ class TwistedClient(TwistedDriver):
         body = arguments.optional_body(None, json)
         return self._call(checkpoints.replace_signal(id, name, body, number))
 
+    @as_deferred
+    async def read_step(
+        self, id: int, name: str, *, after: int = 0, timeout: Duration | None = 0
+    ) -> StepValues[bytes]:
+        """Return the values of a job's step after the first `after`, as JSON. Raises NotFound.
+
+        With `after=-1`, return only the newest. If there is none, wait up to `timeout` seconds for
+        one. After the job's end, only the last value of a step with `keep=True` remains."""
+        timeout_s = None if timeout is None else arguments.milliseconds("timeout", timeout) / 1000
+        found = await self._call(checkpoints.read_step(id, name, after))
+        if not (found.values or found.has_ended or timeout_s == 0):
+            with suppress(TimedOut):
+                await self._call(checkpoints.wait_for_step(id, name, after, timeout_s))
+            found = await self._call(checkpoints.read_step(id, name, after))
+        values, total = list(found.values or ()), found.total
+        while found.values and found.after < total:
+            found = await self._call(checkpoints.read_step(id, name, found.after))
+            values += found.values or ()
+        return StepValues(values, found.after, found.has_ended)
+
     def checkpoints(self, id: int) -> Deferred[list[CheckpointInfo]]:
         """Return the values that the steps of a job have stored, oldest first. Raises NotFound.
 
@@ -720,7 +743,8 @@ class TwistedClient(TwistedDriver):
     def get_unique(self, tube: str, key: Key) -> Deferred[JobInfo | None]:
         """Return the job with a unique key, or None.
 
-        If no job has the key now and the tube has a `history`, return the newest that had it."""
+        A job that has ended is found while its key lasts. If no job has the key now and the tube
+        has a `history`, return the newest that had it."""
         return self._call(job_calls.peek_unique(tube, key, includes_history=True))
 
     def result(self, id: int) -> Deferred[JobResult | None]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Any, Generic, Literal, NamedTuple, TypeVar, cast
 
@@ -157,6 +158,19 @@ class FailedAttempt(msgspec.Struct, frozen=True):
     age: float
     worker: str
     error: str
+
+
+class StepValues(list[T]):
+    """The values that a step has stored, as a list.
+
+    Pass `after` to the next read, which then returns only later values. With `has_ended`, the job
+    has ended or is dead, so that a further read would not wait.
+    """
+
+    def __init__(self, values: Iterable[T] = (), after: int = 0, has_ended: bool = False) -> None:
+        super().__init__(values)
+        self.after = after
+        self.has_ended = has_ended
 
 
 class CheckpointInfo(HasBody, msgspec.Struct, frozen=True):

@@ -2,24 +2,41 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Generic, Literal, TypeVar, overload
 
 from msgspec import Raw
 
-from raftd.client import Duration, JobInfo, JobResult, Key, NotFound, RaftdError, ResultGone
+from raftd.client import (
+    Duration,
+    JobInfo,
+    JobResult,
+    Key,
+    NotFound,
+    RaftdError,
+    ResultGone,
+    StepValues,
+    internal,
+)
+from raftd.client.calls.checkpoints import StepValuesFound, read_step
 from raftd.common.errors import reduce_error
 from raftd.tasks.clients import SharedClients
 from raftd.tasks.codec import CallCodec
+from raftd.tasks.values.converter import find_converter
+from raftd.tasks.values.hints import NoJsonForm
 
 R = TypeVar("R")
+T = TypeVar("T")
 TaskState = Literal["open", "waiting", "running", "done", "dead", "cancelled", "expired", "removed"]
 
 #: Seconds for reading the outcome of a job that has ended. Only an outage delays the reply.
 _OUTCOME_TIMEOUT_S = 30.0
 _MAX_ID = 2**63 - 1
+#: A position behind all values of a step, so that a read returns only the job's tube.
+_SKIP_ALL = 2**32 - 1
 
 
 class TaskFailed(RaftdError):
@@ -99,6 +116,8 @@ class TaskJob(Generic[R]):
         self._codec = codec
         #: The unique key by which the job was put or found.
         self._unique = unique
+        #: Whether the job is known to belong to the task.
+        self._is_checked = is_new or unique is not None
 
     def __repr__(self) -> str:
         return f"<job {self.id} of task {self._tube}>"
@@ -151,6 +170,45 @@ class TaskJob(Generic[R]):
         assert job is not None
         return job
 
+    @overload
+    async def read(
+        self, name: str, kind: type[T], *, after: int = 0, timeout: Duration | None = 0
+    ) -> StepValues[T]: ...
+    @overload
+    async def read(
+        self, name: str, kind: object, *, after: int = 0, timeout: Duration | None = 0
+    ) -> StepValues[Any]: ...
+    async def read(
+        self, name: str, kind: object, *, after: int = 0, timeout: Duration | None = 0
+    ) -> StepValues[Any]:
+        """Return the values of the step `name` after the first `after`. This needs no worker.
+
+        With `after=-1`, return only the newest. If there is none, wait up to `timeout` seconds for
+        one. After the job's end, only the last value of a step with `keep=True` remains. Raises
+        ValueError if a value does not have the type `kind`.
+        """
+        client, decode = await self._clients.find_async(), _create_decoder(name, kind)
+        if not self._is_checked:
+            self._check_task(await internal.call_async(client, read_step(self.id, name, _SKIP_ALL)))
+        return decode(await client.read_step(self.id, name, after=after, timeout=timeout))
+
+    @overload
+    def read_sync(
+        self, name: str, kind: type[T], *, after: int = 0, timeout: Duration | None = 0
+    ) -> StepValues[T]: ...
+    @overload
+    def read_sync(
+        self, name: str, kind: object, *, after: int = 0, timeout: Duration | None = 0
+    ) -> StepValues[Any]: ...
+    def read_sync(
+        self, name: str, kind: object, *, after: int = 0, timeout: Duration | None = 0
+    ) -> StepValues[Any]:
+        """Do the same as `read`, but block the calling thread."""
+        client, decode = self._clients.find(), _create_decoder(name, kind)
+        if not self._is_checked:
+            self._check_task(internal.call(client, read_step(self.id, name, _SKIP_ALL)))
+        return decode(client.read_step(self.id, name, after=after, timeout=timeout))
+
     async def cancel(self) -> None:
         """Cancel the job, as `Client.cancel` does. Raises NotFound if it has ended."""
         client = await self._clients.find_async()
@@ -180,7 +238,7 @@ class TaskJob(Generic[R]):
     ) -> bool:
         client, id = await self._clients.find_async(), self.id
         send = partial(client.send_signal, name=name, json=Raw(body), repeats=repeats, key=key)
-        if self._unique is None:
+        if not self._is_checked:
             self._check_task(await client.peek(id) or await client.wait(id, _OUTCOME_TIMEOUT_S))
         if self._unique is None or not repeats:
             return await send(id)
@@ -198,7 +256,7 @@ class TaskJob(Generic[R]):
     ) -> bool:
         client, id = self._clients.find(), self.id
         send = partial(client.send_signal, name=name, json=Raw(body), repeats=repeats, key=key)
-        if self._unique is None:
+        if not self._is_checked:
             self._check_task(client.peek(id) or client.wait(id, _OUTCOME_TIMEOUT_S))
         if self._unique is None or not repeats:
             return send(id)
@@ -211,10 +269,11 @@ class TaskJob(Generic[R]):
                 return False
             id = holder.id
 
-    def _check_task(self, job: JobInfo | JobResult | None) -> None:
+    def _check_task(self, job: JobInfo | JobResult | StepValuesFound | None) -> None:
         source = job.origin if isinstance(job, JobInfo) else ""  # of a dead letter
         if job is None or self._tube not in (job.tube, source):
             raise NotFound(f"task {self._tube} has no job {self.id}")
+        self._is_checked = True
 
     def _to_result(self, end: JobResult) -> R:
         self._check_task(end)
@@ -246,6 +305,22 @@ class TaskJob(Generic[R]):
             state = "running"
         progress = (job.progress, job.progress_text) if state == "running" else (None, "")
         return TaskStatus(state, attempts, job.error, *progress, None, job.checkpoints, job.awaits)
+
+
+def _create_decoder(name: str, kind: object) -> Callable[[StepValues[bytes]], StepValues[Any]]:
+    """Return a function that converts the values of a step to `kind`. Raises TypeError."""
+    try:
+        converter = find_converter(kind)
+    except NoJsonForm as error:
+        raise TypeError(f"step {name!r} cannot be read as this type: {error}") from None
+
+    def decode(found: StepValues[bytes]) -> StepValues[Any]:
+        try:
+            return StepValues(map(converter.decode, found), found.after, found.has_ended)
+        except Exception as error:  # validators are application code
+            raise ValueError(f"a value of step {name!r} is invalid: {error}") from None
+
+    return decode
 
 
 def _lacks_result(job: JobInfo) -> bool:

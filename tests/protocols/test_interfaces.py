@@ -55,6 +55,7 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "job": ("finish:token", "delete:token"),
         "puts": ("finish:put", "delete:put"),
         "result": ("finish:result", "delete:result"),
+        "read_signals": ("finish:read_signals", _TASKS),
         "unsent": _WORKERS_ONLY,
     },
     o.Reserve: {
@@ -81,6 +82,7 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "jobs": ("delete:token", "delete:token"),
         "result": ("delete:result", "delete:result"),
         "reports": _BROKERS,
+        "read_signals": (_TASKS, _TASKS),
         "unsent": _WORKERS_ONLY,
     },
     o.ReportAttempt: dict.fromkeys(o.ReportAttempt.__struct_fields__, _BROKERS),
@@ -101,11 +103,15 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "resets_attempts": ("add_checkpoint:resets_attempts", _TASKS),
         "run_ms": ("add_checkpoint:run_s", _TASKS),
         "is_imported": (Absent("only `raftd import` writes to a buried job"),) * 2,
+        "is_kept": ("add_checkpoint:is_kept", _TASKS),
     },
     o.Signal: {
         "id": ("signal:id", "signal:id"),
         "name": ("signal:name", "signal:name"),
         "body": ("signal:json", "signal:value"),
+        "repeats": ("signal:repeats", "signal:repeats"),
+        "key": ("signal:key", "signal:key"),
+        "replaces": ("signal:replace", "signal:number"),
     },
     o.Fail: {
         "jobs": ("fail:token", "work"),
@@ -247,6 +253,8 @@ PUT_OPTIONS: dict[str, tuple[Counterpart, ...]] = {
     "Unique.key": (
         "put_unique:unique", "using:unique", "put:key", "put:unique", "UniqueOptions:key"),
     "Unique.until_reserved": (
+        "put_unique:until", "using:until", "put:until", "put:until", "UniqueOptions:until"),
+    "Unique.is_lasting": (
         "put_unique:until", "using:until", "put:until", "put:until", "UniqueOptions:until"),
     "Unique.for_ms": (
         "put_unique:unique_for", "using:unique_for", "put:for_s", "put:unique_for",

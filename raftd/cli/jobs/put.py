@@ -74,9 +74,10 @@ _LINE_BYTES_PER_PUT = 256 << 10
 )
 @click.option(
     "--until",
-    type=click.Choice(["deleted", "reserved"]),
+    type=click.Choice(["deleted", "reserved", "forgotten"]),
     default="deleted",
-    help="Release the unique key when the job is deleted or reserved.",
+    help="Release the unique key when the job is deleted, when it is reserved, or when it is "
+    "forgotten: the tube's retain_s after its end.",
 )
 @click.option(
     "--unique-for",
@@ -115,7 +116,7 @@ def put(
     only_existing: bool,
     key: str | None,
     unique: str | None,
-    until: Literal["deleted", "reserved"],
+    until: Literal["deleted", "reserved", "forgotten"],
     unique_for: float | None,
     replace: bool,
     max_delay: float | None,

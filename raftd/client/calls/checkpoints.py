@@ -6,17 +6,18 @@ from collections.abc import Callable
 from math import ceil
 
 from raftd.client.calls import arguments, jobs
-from raftd.client.calls.base import Call, Page
+from raftd.client.calls.base import AwaitedJob, Call, Page
 from raftd.client.calls.tracing import trace_put
 from raftd.client.calls.workflows import Successor, to_puts
-from raftd.client.errors import KeyReused, NotFound, TooLarge, TubeFull
+from raftd.client.errors import KeyReused, NotFound, Refused, TooLarge, TubeFull
 from raftd.client.results import CheckpointInfo
 from raftd.client.verdicts import Suspended
-from raftd.common.limits import ENDLESS_PAUSE_MS, MAX_JOURNAL_BYTES
+from raftd.common.limits import ENDLESS_PAUSE_MS, MAX_JOURNAL_BYTES, MAX_STEP_NAME_LENGTH
 from raftd.protocol.schema import operations
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.replies import Checkpointed as Checkpointed
 from raftd.protocol.wire import client as w
+from raftd.protocol.wire.client import StepValuesFound as StepValuesFound
 
 _TOO_LARGE = (
     "is too large for max_job_size, or the job's checkpoints have reached their limit of "
@@ -92,7 +93,8 @@ def _reject(signal: operations.Signal, missing: str) -> Callable[[object], None]
         if isinstance(reply, r.KeyReused):
             raise KeyReused(f"the key {signal.key!r} was already used for another value")
         if isinstance(reply, r.JobTooBig):
-            raise TooLarge(f"the signal of {len(signal.body):,} bytes {_TOO_LARGE}")
+            limit = "; a mailbox can fill only half of that limit" * signal.repeats
+            raise TooLarge(f"the signal of {len(signal.body):,} bytes {_TOO_LARGE}{limit}")
 
     return reject
 
@@ -119,3 +121,25 @@ def read(
 def _convert(found: w.CheckpointInfo) -> CheckpointInfo:
     times_s = found.age_ms / 1000, found.run_ms / 1000
     return CheckpointInfo(found.name, *times_s, found.size_bytes, found.body)
+
+
+def read_step(job: int, name: str, after: int) -> Call[w.StepValuesFound]:
+    """Read the next values of a step. The call raises NotFound."""
+    job, name = jobs.check_id(job), arguments.text("name", name)
+    if not 0 < len(name) <= MAX_STEP_NAME_LENGTH:
+        raise Refused(f"name must be 1 to {MAX_STEP_NAME_LENGTH} characters long")
+    if type(after) is not int or not -1 <= after < 1 << 32:
+        raise Refused(f"after must be a number of values, or -1, not {after!r:.60}")
+
+    def convert(reply: w.StepValuesFound) -> w.StepValuesFound:
+        if reply.values is None:
+            raise NotFound(f"job {job} does not exist, has ended too long ago, or may not be read")
+        return reply
+
+    return Call(lambda id: w.StepValuesRequest(id, job, name, after), w.StepValuesFound, convert)
+
+
+def wait_for_step(job: int, name: str, after: int, timeout_s: float | None) -> Call[None]:
+    """Wait for a value of a step, or for the end of its job. The call raises TimedOut."""
+    awaited = AwaitedJob(w.AwaitedStep(job, name, max(0, after)))
+    return Call(awaited, w.Waited, lambda reply: None, wait_s=timeout_s)

@@ -123,6 +123,11 @@ def _reject_put(put: operations.Put, reply: object) -> None:
             raise NotFound(f"{', or '.join(causes)}; no job was put")
         case r.TubeFull():
             raise TubeFull(f"tube {name} is full (policy limit reached); no job was put")
+        case r.KeyReused() if put.unique and put.unique.replaces and not put.key:
+            raise KeyReused(
+                f"the job with the unique key {put.unique.key!r} cannot be replaced, because it "
+                'was put with until="forgotten"'
+            )
         case r.KeyReused():
             raise KeyReused(
                 f"idempotency key {put.key!r} was already used for different jobs, in any tube"

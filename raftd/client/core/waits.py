@@ -83,8 +83,12 @@ class PendingWaits:
                 slice_s = max(0.0, min(_SLICE_S, wait.until_s - now_s)) if has_room else 0.0
                 if isinstance(wait.job, tuple):
                     yield w.WaitRequest(id, 0, ceil(slice_s * 1000), wait.job[:2], wait.job[2])
+                elif isinstance(step := wait.job, w.AwaitedStep):
+                    yield w.WaitRequest(
+                        id, step.job, ceil(slice_s * 1000), None, step.after, step.name
+                    )
                 else:
-                    yield w.WaitRequest(id, wait.job, ceil(slice_s * 1000))
+                    yield w.WaitRequest(id, step, ceil(slice_s * 1000))
 
     def reply_received(self, id: int, reply: object, now_s: float) -> bool:
         """Handle a reply. Return False if it does not belong to a wait."""

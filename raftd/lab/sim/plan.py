@@ -464,6 +464,9 @@ def plan(options: SimOptions) -> list[Event]:
         count = OPERATIONS // 2 if options.has_steps else 0
         for verb in steps.choices(list(STEP_VERBS), list(STEP_VERBS.values()), k=count):
             events.append(Event(steps.randrange(FAULT_MS), f"session {verb}", numbers(steps)))
+        mail = Random(f"mailboxes {options.seed}")
+        for _ in range(count // 2):
+            events.append(Event(mail.randrange(FAULT_MS), "session mailbox", numbers(mail)))
         stalls = Random(f"stall times {options.seed}")
         for _ in range(options.sessions if options.has_stalls else 0):
             events.append(Event(stalls.randrange(FAULT_MS), "session stall", numbers(stalls)))

@@ -29,6 +29,8 @@ KEEP = "keep:"
 MAILBOX = "mailbox:"
 #: The end of a wait for a mailbox without a value. It is empty.
 TIMEOUT = "timeout:"
+#: Only in the record of a job that has ended: a signal that the job has not read.
+UNREAD = "unread:"
 #: The id of a child.
 CHILD = "child:"
 #: The result of a child that is done.
@@ -42,7 +44,7 @@ KICK = "kick:"
 
 _FIRST_PREFIXES = STEP, FAILURE, SIGNAL, DEADLINE, CHILD, RESULT
 #: The prefixes that are followed by a name, and those that are not.
-NAMED = *_FIRST_PREFIXES, START, ERROR, MAILBOX, TIMEOUT
+NAMED = *_FIRST_PREFIXES, START, ERROR, MAILBOX, TIMEOUT, KEEP
 UNNAMED = CANCEL, DEATH, KICK
 
 _NAME = re.compile(r"([^#/:]*)(?:#([1-9][0-9]{0,8}))?(?:/([1-9][0-9]{0,8}))?:(.*)", re.DOTALL)

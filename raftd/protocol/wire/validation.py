@@ -114,8 +114,8 @@ def find_problem(value: operations.Operation | _Part) -> str:
         return "max_delay: requires replace"
     if type(value) is operations.Unique and value.is_lasting and _frees_key_early(value):
         return "until: forgotten cannot be combined with replace or unique_for"
-    if type(value) is operations.Signal and value.replaces and (value.repeats or value.key):
-        return "replace: cannot be combined with repeats or key"
+    if type(value) is operations.Signal:
+        return _check_signal(value)
     if type(value) is operations.Checkpoint and not value.is_imported:
         is_reserved = value.name.startswith(_WRITTEN_BY_CLUSTER)
         return "name: only the cluster writes death: and kick:" if is_reserved else ""
@@ -132,6 +132,13 @@ def describe_missing_retention(tube: str) -> str:
 
 def _frees_key_early(unique: operations.Unique) -> bool:
     return unique.until_reserved or unique.replaces or unique.for_ms > 0
+
+
+def _check_signal(signal: operations.Signal) -> str:
+    if signal.replaces and (signal.repeats or signal.key):
+        return "replace: cannot be combined with repeats or key"
+    is_missing = (signal.replaces or signal.repeats) and not signal.body
+    return "json: repeats and replace require a value" if is_missing else ""
 
 
 def _check_put(put: operations.Put) -> str:

@@ -135,6 +135,9 @@ def remove(
     if queue.policies.histories or queue.policies.history.by_id.count:
         for job in jobs:
             history.job_leaving(queue, job, outcome, completions[job.id] if completions else None)
+    if outcome and queue.policies.lasting.size_bytes:
+        for job in jobs:
+            unique_keys.job_leaving(queue, job, done_ending if outcome == "done" else outcome)
     if tube.groups is not None:
         for job in jobs:
             groups.job_removed(queue, job)

@@ -24,6 +24,7 @@ from raftd.server.jobs.containers.id_table import IdTable
 from raftd.server.jobs.containers.idempotency_keys import IdempotencyKeys
 from raftd.server.jobs.containers.job_records import JobRecords
 from raftd.server.jobs.containers.kept_errors import ErrorTable, KeptErrors
+from raftd.server.jobs.containers.lasting_keys import LastingKeys
 from raftd.server.jobs.containers.result_record_table import ResultRecords
 from raftd.server.jobs.containers.result_sets import ResultSet, ResultSets
 from raftd.server.jobs.containers.schedule_table import Schedules
@@ -72,6 +73,9 @@ class MeasurementListener:
 
     def jobs_completed(self, jobs: Sequence[Job], reports: dict[int, AttemptReport] | None) -> None:
         """The jobs are a run, and are still reserved. A report replaces the success of its job."""
+
+    def step_stored(self, id: int, name: str) -> None:
+        pass
 
     def attempt_reported(self, tube: str, id: int, report: AttemptReport) -> None:
         pass
@@ -126,6 +130,7 @@ class Policies:
         #: Jobs with a unique key, by tube and key.
         self.unique: dict[tuple[str, str], Job] = {}
         self.unique_key_bytes = 0  # total size of the keys in `policy_records`
+        self.lasting = LastingKeys()
         self.finished = FinishedJobs(kept, result_sets)
         self.history = JobRecords(kept)
         self.histories = 0  # the number of policies with a history
@@ -274,6 +279,7 @@ class Queue:
             + len(self.keys.used)
             + len(self.policies.finished.jobs)
             + self.policies.history.by_id.count
+            + self.policies.lasting.by_id.count
             + 4 * self.workflows.group_count
         )
         tables = len(self.tubes) + self.watches + len(self.clients.sessions)

@@ -520,6 +520,7 @@ REQUESTS: dict[type, tuple[Need, Callable[[NodeWithUsers], w.Request]]] = {
     w.SchedulesRequest: (READ, lambda node: _request_schedules(node)),
     w.ResultRequest: (READ, lambda node: w.ResultRequest(1, _finish_job(node))),
     w.CheckpointsRequest: (READ, lambda node: w.CheckpointsRequest(1, _put_delayed_job(node))),
+    w.StepValuesRequest: (READ, lambda node: w.StepValuesRequest(1, _put_delayed_job(node), "a")),
     w.WaitRequest: (READ, lambda node: w.WaitRequest(1, _put_delayed_job(node))),
     w.FindRequest: (READ, lambda node: w.FindRequest(1, Search(TUBE), limit=1)),
     w.UniqueRequest: (READ, lambda node: _request_unique_job(node)),
@@ -588,6 +589,7 @@ EMPTY = {
     w.WorkersFound: lambda reply: not reply.workers,
     w.ResultFound: lambda reply: reply.job is None,
     w.CheckpointsFound: lambda reply: reply.checkpoints is None,
+    w.StepValuesFound: lambda reply: reply.values is None,
     w.ChildResults: lambda reply: reply.results is None,
     w.Waited: lambda reply: reply.outcome == "unknown",
 }
@@ -723,6 +725,7 @@ ROUTES: dict[str, tuple[Need, Callable[[NodeWithUsers], HttpCall]]] = {
     "list_child_results": (READ, _call_job("GET", "/children/results", _open_parent)),
     "finish": (WORK_AND_PUT, _call_reserved_job("/finish", put=[{"tube": TUBE, **JOB}])),
     "list_checkpoints": (READ, _call_job("GET", "/checkpoints")),
+    "read_step": (READ, _call_job("GET", "/step?name=a")),
     "show_timeline": (READ, _call_job("GET", "/timeline")),
     "add_checkpoint": (WORK, _call_reserved_job("/checkpoints", name="step:a", json=1)),
     "signal": (

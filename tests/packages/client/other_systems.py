@@ -52,7 +52,7 @@ NEED_UNIX_OFFLINE = "serve; restore backup; recover; demo"
 PORTABLE = """put t a b; reserve t; release 4 --token 4; reserve t; bury 4 --token 5; kick t
     reserve t; dead-letter 4 --token 6; tube replay t --kick; peek 4; delete 4; tubes; stats
     console -c node-1.yaml; tube set t max_jobs=9; tube show; tube unset t; tube apply tubes.yaml
-    put t c; jobs t; errors t; job 6; signal 6 go true; cancel 6
+    put t c; jobs t; errors t; job 6; signal 6 go true; read 6 go; cancel 6
     reserve t; bury 5 --token 7; replay 5; reserve t
     delete 5 --token 8; wait 5; tube declare d; tube pause d; tube resume d
     attention; workers; tube undeclare d; docs guarantees

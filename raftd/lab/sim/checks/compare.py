@@ -253,6 +253,15 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             for id, job in machine.policies.finished.jobs.items()
             if machine.policies.finished.find(id, machine.now_ms)
         },
+        "result extras": {
+            id: (extras.steps, extras.is_lasting)
+            for id, extras in machine.policies.finished.extras.items()
+            if machine.policies.finished.find(id, machine.now_ms)
+        },
+        "lasting keys": {
+            id: (row.tube, row.key, row.until_ms)
+            for id, row in machine.policies.lasting.by_id.items()
+        },
         "history": {
             id: msgspec.msgpack.encode(record)
             for id, record in machine.policies.history.by_id.items()
@@ -449,6 +458,15 @@ def describe_model(model: Model) -> list[Description]:
             id: (*job[:6], parent, id in model.default_results)
             for id, job in model.finished.items()
             if (parent := job[6] or model.default_results.get(id, 0)) or model.now_ms < job[3]
+        },
+        "result extras": {
+            id: model.result_extras[id]
+            for id, job in model.finished.items()
+            if id in model.result_extras
+            and (job[6] or model.default_results.get(id) or model.now_ms < job[3])
+        },
+        "lasting keys": {
+            id: (row["tube"], row["key"], row["until"]) for id, row in model.lasting.items()
         },
         "history": {
             id: msgspec.msgpack.encode(list(row.values())) for id, row in model.history.items()

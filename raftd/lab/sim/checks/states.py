@@ -24,6 +24,7 @@ from raftd.lab.sim.checks.workers.checkpoints import CheckpointCheck
 from raftd.lab.sim.checks.workers.failures import watch_failures
 from raftd.lab.sim.checks.workers.silence import watch_silence
 from raftd.lab.sim.checks.workers.stop_time import watch_stop_times
+from raftd.lab.sim.checks.workers.successions import SuccessionCheck
 from raftd.lab.sim.environment.disk import Disk
 from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.model.queue import Model
@@ -67,7 +68,7 @@ def watch_apply(run: RunRecord, process: Process) -> None:
     record = run.processes[process]
     watch_moves(run, machine)
     watch_failures(machine)
-    checkpoints = CheckpointCheck(machine)
+    checkpoints, successions = CheckpointCheck(machine), SuccessionCheck(machine)
 
     def checked(index: int, time_ms: int, data: bytes) -> Effects:
         check_step(run, process)
@@ -105,6 +106,7 @@ def watch_apply(run: RunRecord, process: Process) -> None:
         if record.is_altered:
             return effects
         checkpoints.entry_applied(data)
+        successions.entry_applied(data)
         check_memory(machine, stored_bytes, data)
         check_access(run, machine, effects, process.node_id)
         require(

@@ -268,6 +268,8 @@ class SimSession:
                 self._send_workflow_operation(x, reserved, is_import=verb == "import")
             case "checkpoint":
                 self._send_checkpoint_operation(x, reserved)
+            case "mailbox":
+                self._send_mailbox_operation(tube, x, reserved)
             case "find":
                 self._find(tube, y, z)
             case "kick":
@@ -400,6 +402,13 @@ class SimSession:
             self._end_attempt(by_key[operation.jobs[0]], operation)
         # Signals, siblings and cancellations then address these jobs.
         self._parents += [id for id, _ in by_key if id not in self._parents[-5:]]
+
+    def _send_mailbox_operation(self, tube: str, x: int, reserved: list[Reservation]) -> None:
+        held = reserved[-1 - x % len(reserved)].job if reserved else None
+        ids = self._jobs[-3:]
+        self._request(
+            workflows.choose_mailbox_operation(Random(x), tube, self._make_body(x), ids, held)
+        )
 
     def _choose_job(self, number: int) -> int:
         return self._jobs[-1 - number % min(len(self._jobs), 20)]

@@ -10,8 +10,9 @@ from msgspec.structs import replace
 from raftd.common.limits import ENDLESS_PAUSE_MS
 from raftd.lab.sim.model.policies import GROUP_EXAMPLES
 from raftd.protocol.schema import operations as o
-from raftd.protocol.schema.checkpoint_names import CHILD, RESULT, SIGNAL, STEP
+from raftd.protocol.schema.checkpoint_names import CHILD, MAILBOX, RESULT, SIGNAL, STEP, join
 from raftd.protocol.schema.policy import Policy, PolicyChange
+from raftd.protocol.schema.replies import Job
 from raftd.protocol.schema.tube_purposes import RECORD_DELAY_S
 
 _KINDS = {"group": 8, "parent": 4, "child": 2, "close": 1, "cancel": 1, "replace": 4, "step": 4}
@@ -95,6 +96,47 @@ def choose_checkpoint_operation(
     prefix, seen = random.choice((SIGNAL, RESULT)), random.choice((0, 1, 2, 3, 10))
     delay_ms = random.choice((700, 8_000, ENDLESS_PAUSE_MS))
     return o.Release([job], delay_ms, None, True, o.Wakeup(prefix + name, seen, prefix == RESULT))
+
+
+def choose_mailbox_operation(
+    random: Random, tube: str, body: bytes, ids: Sequence[int], held: Job | None
+) -> o.ConnectionOperation:
+    """Return an operation on a run with a unique key, or on the job that the client has `held`."""
+    name, tube = random.choice("mé"), held.tube if held and random.random() < 0.9 else tube
+    key = (
+        held.body[:5].decode()
+        if held and held.body.startswith(b"run ")
+        else f"run {random.randrange(4)}"
+    )
+    unique = o.Unique(key, is_lasting=random.random() < 0.6)
+    put = o.Put(tube, [o.NewJob(0, 0, 60_000, f"{key} ".encode() + body)], unique=unique)
+    id = held.id if held and random.random() < 0.6 else random.choice(ids or [0])
+    read = random.choice(({}, {name: 1}, {"m": 2, "a": 1}, None))
+    match random.choice(
+        ("put", "put", "send", "send", "send", "manage", *("step", "end") * bool(held))
+    ):
+        case "send":
+            send_key = random.choice(("", "x", "y"))
+            value = random.choice((send_key.encode() or body, body))
+            return o.Signal(id, name, value, random.random() < 0.7, send_key)
+        case "manage" if random.random() < 0.5:
+            retain_ms, has_history = random.choice((0, 1_500, 4_000, 60_000)), random.random() < 0.5
+            policy = Policy(retain_ms=retain_ms, has_history=has_history and retain_ms > 0)
+            return o.SetPolicies([PolicyChange(tube, policy)])
+        case "manage":
+            replacing = replace(put, unique=o.Unique(key, replaces=True))
+            return random.choice(
+                (o.Signal(id, name, body, replaces=random.randint(1, 2)),) * 3 + (replacing,)
+            )
+        case "step" if held:
+            step = random.choice((join(STEP, name, random.randint(1, 3)), MAILBOX + name))
+            return o.Checkpoint((held.id, held.token), step, body, is_kept=random.random() < 0.7)
+        case "end" if held:
+            job, result = (held.id, held.token), random.choice((b"", body))
+            continued = o.DeleteAndPut(job, [put], result, "", read)
+            deleted = o.Delete([job], result, None, "", read)
+            return random.choice((continued, continued, deleted, o.DeadLetter([job])))
+    return put
 
 
 def choose_import(

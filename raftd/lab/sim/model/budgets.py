@@ -89,10 +89,10 @@ def list_items(model: Model) -> list[KeptItem]:
     for name, time_ms, fingerprint, _ in model.keys:
         items.append(_describe_key(name, time_ms, fingerprint, name in model.protected_keys))
     for id, (_, _, time_ms, _, result, owner, parent) in model.finished.items():
-        if not parent:
-            order = time_ms, _RESULT, id
+        if not parent and not sizes.is_lasting_result(model, id):
+            order, size = (time_ms, _RESULT, id), 570 + len(result) + sizes.extras_bytes(model, id)
             pool = "default" if id in model.default_results else "results"
-            items.append(KeptItem(pool, owner, order, _RESULT, id, 570 + len(result)))
+            items.append(KeptItem(pool, owner, order, _RESULT, id, size))
     for job in sizes.find_records(model):
         if job["value"][1] is not None and not job["value"][2]:
             order, id = (job["created"], _RECORD, job["id"]), job["id"]
@@ -110,6 +110,7 @@ def list_sets(model: Model) -> list[KeptItem]:
     for id, (_, _, time_ms, _, result, _, parent) in model.finished.items():
         if parent:
             parents[parent] = parents.get(parent, 1_000) + 530 + len(result)
+            parents[parent] += sizes.extras_bytes(model, id)
             newest[parent] = max(newest.get(parent, (0, 0)), (id, time_ms))
     for id, size in parents.items():
         owner = model.set_owners.get(id, "")

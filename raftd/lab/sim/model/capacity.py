@@ -19,9 +19,12 @@ from raftd.lab.sim.model.sizes import (
     count_error_bytes,
     count_failure_bytes,
     details_bytes,
+    extras_bytes,
     find_records,
+    is_lasting_result,
     journal_bytes,
     large_bytes,
+    lasting_key_bytes,
     link_key_text_bytes,
     link_keys_bytes,
     record_bytes,
@@ -78,6 +81,8 @@ class RequestCost:
                 sizes = (340, 450, 460 + unique, 250, 119, 660)
                 self.memory += sum(size for size, on in zip(sizes, options, strict=True) if on)
                 self.memory += 100 * put.is_buried
+                if put.unique and any(put.unique[5:]):
+                    self.memory += lasting_key_bytes(tube, put.unique[0])
         return self
 
     def add_result(self, model: Model, job: Job, result: bytes) -> None:
@@ -292,6 +297,9 @@ def _measure(model: Model) -> int:
     stored += sum(950 + text_bytes(name) for name in groups)
     stored += sum(610 + 9 * len(parent["children"]) for parent in model.parents.values())
     stored += sum(530 + len(row[4]) for row in model.finished.values() if row[6] and is_old)
+    stored += sum(lasting_key_bytes(row["tube"], row["key"]) for row in model.lasting.values())
+    for id, row in model.finished.items():
+        stored += (570 + len(row[4]) + extras_bytes(model, id)) * is_lasting_result(model, id)
     stored += sum(900 + count_plan_bytes(row["plan"]) for row in model.schedules.values())
     watches = sum(len(row["watched"]) for row in [*model.sessions.values(), *model.closing])
     watches += sum(len(wait["tubes"]) for wait in model.client_waits())

@@ -6,16 +6,18 @@ last wait, and `suspended` indicates whether its last reservation has ended with
 
 from __future__ import annotations
 
+import re
+from hashlib import blake2b
 from typing import Any
 
-from raftd.lab.sim.model import capacity, dependencies, policies, sizes
+from raftd.lab.sim.model import budgets, capacity, dependencies, history, policies, sizes
 from raftd.lab.sim.model.auth import users as access
 from raftd.lab.sim.model.auth.users import NOT_FOUND, Key, Refusal
 from raftd.lab.sim.model.capacity import JOB_TOO_BIG, RequestCost
 from raftd.lab.sim.model.puts import PutFields
 from raftd.lab.sim.model.sizes import Job, Model
 
-_CHECKPOINTED = 90
+_OUT_OF_MEMORY, _KEY_REUSED, _CHECKPOINTED = 16, 19, 90
 _MAX_JOURNAL_BYTES = 16 << 20
 
 
@@ -61,7 +63,9 @@ def store(
         cost.memory += 610 * (job["id"] not in model.parents)
         cost.may_overfill = put.tube == job["tube"]
         body = b"%d" % (model.last_id + 1)
-    if refusal := _admit(model, key, job, name, body, cost, is_started=not is_imported):
+    body = b"" if name.startswith("mailbox:") else body
+    mark = f"keep:{name.partition(':')[2]}" if is_kept and name.startswith("step") else ""
+    if refusal := _admit(model, key, job, name, body, cost, not is_imported, mark):
         return refusal
     job["checkpoints"][name] = [model.now_ms, run_ms, body]
     if child is not None:
@@ -73,29 +77,124 @@ def store(
     return [_CHECKPOINTED, True, child_id, policies.is_last_attempt(model, job)]
 
 
-def signal(model: Model, key: Key, id: int, name: str, body: bytes, *_: Any) -> list[Any]:
-    job, name = model.jobs.get(id), f"signal:{name}"
-    if job is None:
-        has_ended = id in model.endings and id not in model.inherited
-        is_visible = has_ended and access.allows(model, key, "put", model.endings[id][0])
-        return [_CHECKPOINTED, False, 0, False] if is_visible else [NOT_FOUND]
-    if (refusal := access.require_job(model, key, "put", id)) or "value" in job:
-        return refusal or [NOT_FOUND]
-    if name not in job["checkpoints"]:
-        is_awaited = job["awaits"] == name
+def signal(
+    model: Model,
+    key: Key,
+    id: int,
+    name: str,
+    body: bytes,
+    repeats: bool = False,
+    send_key: str = "",
+    replaces: int = 0,
+) -> list[Any]:
+    job = model.jobs.get(id)
+    if job is not None and (
+        refusal := access.require_job(model, key, "manage" if replaces else "put", id)
+    ):
+        return refusal
+    if replaces:
+        return _replace_signal(model, job, dependencies.to_slot(name, replaces), body)
+    if job is None and not _has_ended(model, key, id):
+        return [NOT_FOUND]
+    first = (job["checkpoints"] if job else {}).get(f"mailbox:{name}", [0, 0, b""])[2].decode()
+    scoped = send_key and access.scope_key(
+        model, key, f"signal {first or id} {name!a} {send_key!a}"
+    )
+    fingerprint = blake2b(body, digest_size=16).digest()
+    for known, known_fingerprint, _ in model.known_keys():
+        if known == scoped:
+            is_same = known_fingerprint == fingerprint
+            return [_CHECKPOINTED, True, 0, False] if is_same else [_KEY_REUSED]
+    if job is None or "value" in job:
+        return [NOT_FOUND] if job else [_CHECKPOINTED, False, 0, False]
+    if scoped and not budgets.can_protect_key(model, scoped, fingerprint):
+        return [_OUT_OF_MEMORY, "keys"]
+    reply = _add_signal(model, key, job, name, body, repeats)
+    if scoped and reply[:2] == [_CHECKPOINTED, True]:
+        model.remember_key(scoped, fingerprint, [id])
+        model.protected_keys |= {scoped}
+    return reply
+
+
+def _has_ended(model: Model, key: Key, id: int) -> bool:
+    tube = model.endings[id][0] if id in model.endings and id not in model.inherited else ""
+    return bool(tube and access.allows(model, key, "put", tube))
+
+
+def _add_signal(
+    model: Model, key: Key, job: Job, name: str, body: bytes, repeats: bool
+) -> list[Any]:
+    stored, awaits, slot = job["checkpoints"], [job["awaits"]], f"signal:{name}"
+    mark = f"mailbox:{name}" if repeats or f"mailbox:{name}" in stored else ""
+    sleeps = [each for each in awaits if re.fullmatch(rf"deadline(#\d+)?:{re.escape(name)}", each)]
+    if mark:
+        slot = dependencies.find_free_slot(stored, name)
+    elif sleeps:
+        slot = sleeps[0].replace("deadline", "signal", 1)
+    if slot not in stored and (body or not mark):
+        is_awaited = slot in awaits
         cost = RequestCost(jobs=0 if is_awaited else 1)
-        if refusal := _admit(model, key, job, name, body, cost, is_started=is_awaited):
+        if refusal := _admit(model, key, job, slot, body, cost, is_awaited, mark):
             return refusal
-        job["checkpoints"][name] = [model.now_ms, 0, body]
+        stored[slot] = [model.now_ms, 0, body]
         dependencies.wake(model, job)
-    return [_CHECKPOINTED, job["checkpoints"][name][2] == body, 0, False]
+    return [_CHECKPOINTED, slot in stored and stored[slot][2] == body, 0, False]
+
+
+def _replace_signal(model: Model, job: Job | None, slot: str, body: bytes) -> list[Any]:
+    if job is None or not (old := job["checkpoints"].get(slot)) or not old[2]:
+        return [NOT_FOUND]
+    if job["state"] != "buried" and (job["state"] == "reserved" or not job["dead_reason"]):
+        return [NOT_FOUND]
+    if len(body) > model.max_job_bytes:
+        return [JOB_TOO_BIG]
+    if refusal := capacity.admit(model, None, RequestCost(memory=len(body) - len(old[2])), True):
+        return refusal
+    job["checkpoints"][slot] = [*old[:2], body]
+    return [_CHECKPOINTED, True, 0, False]
+
+
+def find_kept(job: Job) -> dict[str, tuple[int, bytes]]:
+    """Return the number of values and the last value of each step that is kept."""
+    values: dict[str, list[bytes]] = {}
+    for text, (_, _, body) in job["checkpoints"].items():
+        kind, _, name = text.partition(":")
+        if kind.partition("#")[0] == "step" and f"keep:{name}" in job["checkpoints"]:
+            values.setdefault(name, []).append(body)
+    return {name: (len(bodies), bodies[-1]) for name, bodies in values.items()}
+
+
+def result_stored(model: Model, job: Job, steps: dict[str, tuple[int, bytes]]) -> None:
+    """Add the kept steps to a job's result, and let it last as long as the job's key."""
+    id, is_lasting = job["id"], False
+    if id in model.lasting and not job["origin"]:
+        row = model.finished[id]
+        model.finished[id] = (*row[:3], history.find_lasting_until(model, id), *row[4:])
+        model.default_results.pop(id, None)
+        is_lasting = not capacity.admit(model, None, RequestCost(memory=len(row[4])), True)
+    model.result_extras.pop(id, None)
+    if steps or is_lasting:
+        model.result_extras[id] = steps, is_lasting
 
 
 def _admit(
-    model: Model, key: Key, job: Job, name: str, body: bytes, cost: RequestCost, is_started: bool
+    model: Model,
+    key: Key,
+    job: Job,
+    name: str,
+    body: bytes,
+    cost: RequestCost,
+    is_started: bool,
+    mark: str,
 ) -> Refusal:
-    """Admit a new checkpoint. A quota can reject only the jobs in `cost`; the value is a debt."""
-    size = sizes.checkpoint_bytes(name, body)
+    """Admit a new checkpoint. A quota can reject only the jobs in `cost`; the value is a debt.
+
+    If it is admitted, store the empty checkpoint `mark`, unless the job has it.
+    """
+    marks = {mark} - {"", *job["checkpoints"]}
+    size = sizes.checkpoint_bytes(name, body) + sum(
+        sizes.checkpoint_bytes(each, b"") for each in marks
+    )
     if len(body) > model.max_job_bytes or sizes.checkpoints_bytes(job) + size > _MAX_JOURNAL_BYTES:
         return [JOB_TOO_BIG]
     cost.memory += size + sizes.JOURNAL_BYTES * (not sizes.journal_bytes(job))
@@ -104,6 +203,8 @@ def _admit(
     refusal = capacity.admit(model, user if cost.jobs else None, cost, is_started)
     if body and not refusal:
         access.jobs_created(model, user, 0, len(body))
+    if marks and not refusal:
+        job["checkpoints"][mark] = [model.now_ms, 0, b""]
     return refusal
 
 

@@ -7,6 +7,7 @@ A job has the id of its `parent` and of its `replacement` until it ends, or 0. A
 
 from __future__ import annotations
 
+from itertools import count
 from typing import Any
 
 from raftd.lab.sim.model import sizes, tracking, tube_expiry
@@ -156,3 +157,37 @@ def timer_fired(model: Model, id: int) -> None:
         wake(model, model.jobs[id])
     elif not find_pending(model, id):
         _end_wait(model, model.jobs[id])
+
+
+def to_slot(name: str, number: int) -> str:
+    return f"signal#{number}:{name}" if number > 1 else f"signal:{name}"
+
+
+def find_unread(job: dict[str, Any], read: dict[str, int]) -> dict[str, str]:
+    """Return the checkpoints of the signals that a job has not read, with their names."""
+    unread = {}
+    for slot, (_, _, body) in job["checkpoints"].items():
+        kind, _, name = slot.partition(":")
+        kind, _, number = kind.partition("#")
+        is_value = (
+            kind == "signal" and body and (not number or f"mailbox:{name}" in job["checkpoints"])
+        )
+        if is_value and int(number or 1) > read.get(name, 0):
+            unread[slot] = name
+    return unread
+
+
+def find_inheritance(job: dict[str, Any], read: dict[str, int]) -> dict[str, list[Any]]:
+    """Return the checkpoints that the successor with the job's unique key receives."""
+    inherited = {
+        name: [time_ms, run_ms, body or b"%d" % job["id"]]
+        for name, (time_ms, run_ms, body) in job["checkpoints"].items()
+        if name.startswith("mailbox:")
+    }
+    for slot, name in find_unread(job, read).items():
+        inherited[find_free_slot(inherited, name)] = job["checkpoints"][slot]
+    return inherited
+
+
+def find_free_slot(checkpoints: dict[str, Any], name: str) -> str:
+    return next(slot for n in count(1) if (slot := to_slot(name, n)) not in checkpoints)

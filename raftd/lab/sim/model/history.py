@@ -1,4 +1,4 @@
-"""Reference model of the history of tubes, and of the expiry of dead jobs.
+"""Reference model of the history of tubes, of lasting keys, and of the expiry of dead jobs.
 
 `model.history` maps a job's id to the fields of its record. A draft has no outcome.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.lab.sim.model import sizes, tracking
+from raftd.lab.sim.model import dependencies, sizes, tracking
 from raftd.lab.sim.model.sizes import Job, Model
 
 #: The delay after which the expiry of a dead job that a worker has reserved is tried again.
@@ -48,6 +48,10 @@ def job_removed(model: Model, job: Job, outcome: str | None) -> None:
     draft = model.history.pop(job["id"], None)
     if outcome is None or "value" in job:
         return
+    if job["id"] in model.lasting:
+        model.lasting[job["id"]]["until"] = find_lasting_until(model, job["id"])
+    read = job.get("read signals")
+    unread = {} if read is None else dependencies.find_unread(job, read)
     tube = job["tube"]
     failures = job["reserves"] - job["releases"] - job["buries"] - job["ignored_attempts"]
     if _find_retention(model, job["origin"]):
@@ -72,7 +76,7 @@ def job_removed(model: Model, job: Job, outcome: str | None) -> None:
         error=model.errors.get(job["id"], ""),
         worker=tracking.find_worker(model, job) if is_done else last_worker,
         checkpoints=[
-            [name, time_ms, run_ms, len(body)]
+            ["unread" + name[6:] if name in unread else name, time_ms, run_ms, len(body)]
             for name, (time_ms, run_ms, body) in job["checkpoints"].items()
         ][-_MAX_CHECKPOINTS:],
     )
@@ -92,6 +96,38 @@ def remove_expired(model: Model, now_ms: int) -> None:
         for id, record in model.history.items()
         if not record["outcome"] or now_ms < record["until"]
     }
+    model.lasting = {id: row for id, row in model.lasting.items() if not 0 < row["until"] <= now_ms}
+
+
+def find_lasting_holder(model: Model, tube: str, key: str) -> int:
+    for id, row in model.lasting.items():
+        if (row["tube"], row["key"]) == (tube, key) and not 0 < row["until"] <= model.now_ms:
+            return int(id)
+    return 0
+
+
+def find_key_retention(model: Model, tube: str) -> int:
+    return int(model.policies.get(tube, {}).get("retain", 0))
+
+
+def find_lasting_until(model: Model, id: int) -> int:
+    row = model.lasting[id]
+    return int(model.now_ms + max(row["retain"], find_key_retention(model, row["tube"])))
+
+
+def take_lasting_key(model: Model, job: Job, is_lasting: bool) -> None:
+    """Give a new job the lasting key of its predecessor, or a new one."""
+    tube, key = job["tube"], job["unique"]
+    if holder := find_lasting_holder(model, tube, key):
+        model.lasting[job["id"]] = model.lasting.pop(holder)
+    elif is_lasting:
+        retain_ms = find_key_retention(model, tube)
+        model.lasting[job["id"]] = {"tube": tube, "key": key, "retain": retain_ms, "until": 0}
+
+
+def restore_lasting_key(model: Model, id: int) -> None:
+    if (row := model.lasting.pop(id, None)) and model.now_ms < row["until"]:
+        model.lasting[id] = row | {"until": 0}
 
 
 def dead_job_expired(model: Model, job: Job) -> None:

@@ -11,7 +11,7 @@ from math import ceil
 from typing import Any
 from zlib import crc32
 
-from raftd.lab.sim.model import dependencies, groups, tracking
+from raftd.lab.sim.model import dependencies, groups, history, tracking
 from raftd.lab.sim.model import tube_expiry as leases
 
 # Reply tags (`raftd/protocol/schema/replies.py`).
@@ -404,6 +404,8 @@ def _has_expired_key(model: Model, job: Job) -> bool:
 def _is_key_taken(model: Model, job: Job, tube: str) -> bool:
     if not job["unique"] or _has_expired_key(model, job):
         return False
+    if holder := history.find_lasting_holder(model, tube, job["unique"]):
+        return bool(holder != job["id"])
     other = find_unique_job(model, tube, job["unique"])
     return other is not None and other is not job
 
@@ -550,13 +552,14 @@ def _move(model: Model, job: Job, target: str) -> None:
     start_ttl(model, job)
 
 
-def job_finished(model: Model, job: Job, result: bytes, unsent: str) -> None:
-    """Store a finished job's result, or record why it is missing."""
+def job_finished(model: Model, job: Job, result: bytes, unsent: str, has_steps: bool) -> bool:
+    """Store a finished job's result, or record why it is missing. Return whether it is stored."""
     retain = policy_field(model, job, "retain")
     loss = "" if result else unsent
     if policy_field(model, job, "discards") and (result or unsent):
         loss = "not-retained"
-    is_default = bool(result) and not retain and model.level >= RESULTS_LEVEL
+    has_steps = has_steps and not policy_field(model, job, "discards")
+    is_default = bool(result or has_steps) and not retain and model.level >= RESULTS_LEVEL
     model.result_endings[job["id"]] = loss or ("result-expired" if result else "empty")
     if model.level < RESULTS_LEVEL:
         model.result_endings[job["id"]] = "done"
@@ -581,6 +584,7 @@ def job_finished(model: Model, job: Job, result: bytes, unsent: str) -> None:
             job["user"] if model.level >= 9 else "",
             job["parent"] if model.level >= 9 and has_parent else 0,
         )
+    return bool((retain or is_default) and not loss)
 
 
 # -- replay of dead and buried jobs -------------------------------------------------------------

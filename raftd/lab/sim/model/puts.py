@@ -5,7 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from raftd.lab.sim.model import budgets, capacity, dependencies, groups, policies, sizes, tracking
+from raftd.lab.sim.model import (
+    budgets,
+    capacity,
+    dependencies,
+    groups,
+    history,
+    policies,
+    sizes,
+    tracking,
+)
 from raftd.lab.sim.model.auth import users as access
 from raftd.lab.sim.model.auth.users import NOT_AUTHORIZED, NOT_FOUND, Key, Refusal
 from raftd.lab.sim.model.capacity import RECORD_DELAY_MS, RequestCost
@@ -13,7 +22,7 @@ from raftd.lab.sim.model.policies import TUBE_FULL
 
 # Tags of replies (`raftd/protocol/schema/replies.py`).
 _OUT_OF_MEMORY, _INSERTED_MANY, _KEY_REUSED, _UNCHANGED_JOBS = 16, 18, 19, 26
-_RECORD_STORED = 75
+_RECORD_STORED, _NOT_RETAINED = 75, 100
 _DELETE = 7
 
 Model = Any  # avoids a circular import
@@ -99,6 +108,10 @@ def _put_new(model: Model, key: Key, put: PutFields) -> list[Any]:
         and (refusal := _check_old_put(model, key, cost))
     ):
         return refusal
+    if put.unique and (holder := history.find_lasting_holder(model, put.tube, put.unique[0])):
+        if any(put.unique[3:4]):
+            return [_KEY_REUSED]
+        return _put_duplicate(model, key, put, {"id": holder}, cost)
     old = policies.find_unique_job(model, put.tube, put.unique[0]) if put.unique else None
     is_result_record = (
         put.unique and put.tube.startswith("results;") and put.jobs[0][1] >= RECORD_DELAY_MS
@@ -113,6 +126,8 @@ def _put_new(model: Model, key: Key, put: PutFields) -> list[Any]:
         return _put_replacing(model, key, put, old, cost)
     if old is not None:
         return _put_duplicate(model, key, put, old, cost)
+    if put.unique and any(put.unique[5:]) and not history.find_key_retention(model, put.tube):
+        return [_NOT_RETAINED, put.tube]
     if refusal := admit_put(model, key, cost, put.is_follow_up, put.running_job):
         return refusal
     first = model.last_id + 1
@@ -368,13 +383,28 @@ def delete_and_put(
     if refusal or job is None:
         return [NOT_AUTHORIZED] if refusal == [NOT_AUTHORIZED] else [_UNCHANGED_JOBS, [id]]
     puts = [PutFields(*fields) for _, *fields in operations]
+    heir, cost = None, RequestCost()
     for put in puts:
         if put.parent and (refusal := dependencies.check_parent(model, key, put.parent)):
             return refusal
-        holder = put.unique and policies.find_unique_job(model, put.tube, put.unique[0])
-        if holder and holder is not job:
+        if not put.unique:
+            continue
+        lasting = history.find_lasting_holder(model, put.tube, put.unique[0])
+        holder = lasting or (policies.find_unique_job(model, put.tube, put.unique[0]) or {}).get(
+            "id"
+        )
+        if holder and holder != id:
             return [_KEY_REUSED]
-    cost = RequestCost()
+        heir = put if holder else heir
+        if any(put.unique[5:]) and lasting:
+            cost.memory -= sizes.lasting_key_bytes(put.tube, put.unique[0])
+        elif any(put.unique[5:]) and not history.find_key_retention(model, put.tube):
+            return [_NOT_RETAINED, put.tube]
+    inherited = {}
+    if heir and read is not None:
+        inherited, read = dependencies.find_inheritance(job, read), None
+    cost.memory += sum(sizes.checkpoint_bytes(name, row[2]) for name, row in inherited.items())
+    cost.memory += sizes.JOURNAL_BYTES * bool(inherited)
     for put in puts:
         cost.add_put(model, put, [put.tube])
     cost.add_result(model, job, result)
@@ -401,7 +431,11 @@ def delete_and_put(
         model.parents[job["parent"]]["forgotten"] += 1
         if result and model.level >= policies.RESULTS_LEVEL:
             model.parents[job["parent"]].setdefault("loss", "result-evicted")
-    ids = [model.insert(single, *new) for put in puts for single, new in put.split()]
+    ids = [
+        model.insert(single, *new, inherited=inherited if put is heir else None)
+        for put in puts
+        for single, new in put.split()
+    ]
     capacity.record_depths(model, cost, ids[0])
     model.run_line_command(_DELETE, key, id, token, result, unsent, read)
     return [_INSERTED_MANY, ids[0], len(ids), False]

@@ -184,6 +184,10 @@ class Model:
         self.last_version = 0
         self.history: dict[int, dict[str, Any]] = {}
         self.last_record = 0
+        #: The `tube`, `key`, `retain` and `until` of lasting keys, by job id.
+        self.lasting: dict[int, dict[str, Any]] = {}
+        #: The kept steps of a result in `finished`, and whether it is never evicted.
+        self.result_extras: dict[int, tuple[dict[str, tuple[int, bytes]], bool]] = {}
         #: Results of finished jobs: tube, failed attempts, time, expiry, result, owner and parent.
         self.finished: dict[int, tuple[str, int, int, int, bytes, str, int]] = {}
         #: The parent, or 0, of each result that only the default has kept. It is not pinned.
@@ -858,18 +862,22 @@ class Model:
         ttr_ms: int,
         body: bytes,
         is_waiting: bool = False,
+        inherited: dict[str, list[Any]] | None = None,
     ) -> int:
         """Create a job with the tube and options of `put`."""
         self.last_id += 1
         self.total += 1
         self.puts[put.tube] = self.puts.get(put.tube, 0) + 1
-        self.place(self.new_job(self.last_id, put, pri, ttr_ms, body), put, delay_ms, is_waiting)
+        job = self.new_job(self.last_id, put, pri, ttr_ms, body)
+        job["checkpoints"] |= inherited or {}
+        self.place(job, put, delay_ms, is_waiting)
         return self.last_id
 
     def place(self, job: dict[str, Any], put: PutFields, delay_ms: int, is_waiting: bool) -> None:
         job["delay"] = delay_ms
         if put.unique is not None:
             policies.set_unique_key(self, job, *put.unique[:3])
+            history.take_lasting_key(self, job, any(put.unique[5:]))
         history.job_put(self, job)
         dependencies.job_created(self, job, put.parent, put.open_ms)
         if put.is_buried:
@@ -1019,6 +1027,7 @@ class Model:
         job["traits"] = traits
         dependencies.job_restored(self, job, parent)
         self.finished.pop(id, None)
+        history.restore_lasting_key(self, id)
         history.job_put(self, job)
         policies.start_ttl(self, job, expires_ms)
         self._make_ready(job)
@@ -1112,7 +1121,9 @@ class Model:
         ):
             return [NOT_FOUND]
         if job["state"] == "reserved":
-            policies.job_finished(self, job, result, unsent)
+            job["read signals"], steps = read, checkpoints.find_kept(job)
+            if policies.job_finished(self, job, result, unsent, bool(steps)):
+                checkpoints.result_stored(self, job, steps)
             if (
                 result
                 and self.level >= budgets.LEVEL

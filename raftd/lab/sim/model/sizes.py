@@ -79,3 +79,19 @@ def count_failure_bytes(job: Job) -> int:
 
 def find_records(model: Model) -> list[Job]:
     return [job for job in model.jobs.values() if "value" in job]
+
+
+def lasting_key_bytes(tube: str, key: str) -> int:
+    return 620 + len(tube) + text_bytes(key)
+
+
+def extras_bytes(model: Model, id: int) -> int:
+    """Return the memory of a result's kept steps."""
+    if id not in model.result_extras:
+        return 0
+    steps = model.result_extras[id][0]
+    return 380 + sum(220 + text_bytes(name) + len(body) for name, (_, body) in steps.items())
+
+
+def is_lasting_result(model: Model, id: int) -> bool:
+    return id in model.result_extras and bool(model.result_extras[id][1])

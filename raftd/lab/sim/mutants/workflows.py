@@ -12,6 +12,7 @@ from raftd.lab.sim.mutants.jobs import replace_transition
 from raftd.lab.sim.mutants.registry import disable_rule, mutant
 from raftd.protocol.schema import operations as o
 from raftd.server.jobs import reservations
+from raftd.server.jobs.containers.lasting_keys import LastingKeys
 from raftd.server.jobs.containers.side_tables import SideTables
 from raftd.server.jobs.handlers import (
     checkpoints,
@@ -26,8 +27,15 @@ from raftd.server.jobs.model.job import Job
 from raftd.server.jobs.policies import failures, unique_keys
 from raftd.server.jobs.sessions import waits
 from raftd.server.jobs.state import Queue
-from raftd.server.jobs.workflows import groups, parents_and_replacements, suspensions, turns
-from raftd.server.jobs.workflows.journals import Journals
+from raftd.server.jobs.workflows import (
+    groups,
+    mailboxes,
+    parents_and_replacements,
+    step_values,
+    suspensions,
+    turns,
+)
+from raftd.server.jobs.workflows.journals import Journal, Journals
 
 _WORKFLOWS = Focus({"session workflow": 300, "session reserve": 150, "session finish": 100})
 _IMPORTS = Focus({"session import": 100, **_WORKFLOWS.events})
@@ -222,9 +230,9 @@ def _successors_put_after_a_lost_reservation(original: Any) -> Any:
     return replace_transition(original, delete_and_put, o.DeleteAndPut)
 
 
-@mutant("successor shares a unique key with another job", successors, "find_unique_job")
+@mutant("successor shares a unique key with another job", successors, "find_holder")
 def _successor_shares_a_unique_key(original: Any) -> Any:
-    return lambda queue, tube, key: None
+    return lambda queue, tube, key: 0
 
 
 @mutant("successor loses the key of its job", unique_keys, "free_unique_key")
@@ -306,3 +314,48 @@ def _job_waits_for_children_that_have_ended(original: Any) -> Any:
 @mutant("jobs begin their steps at the limit", waits, "JOURNAL_SHARE", focus=_AT_THE_LIMIT)
 def _jobs_begin_their_steps_at_the_limit(original: Any) -> Any:
     return 1_000
+
+
+# -- mailboxes and lasting keys -----------------------------------------------------------------
+
+_RUNS = Focus({"session mailbox": 500, "session reserve": 150, "session finish": 20})
+
+
+@mutant("successor loses the unread signals", mailboxes, "find_unread", focus=_RUNS)
+def _successor_loses_the_unread_signals(original: Any) -> Any:
+    return lambda journal, read: {}
+
+
+@mutant("successor receives the read signals", mailboxes, "find_unread", focus=_RUNS)
+def _successor_receives_the_read_signals(original: Any) -> Any:
+    return lambda journal, read: original(journal, {})
+
+
+@mutant("mailbox drops its second value", mailboxes, "find_slot", focus=_RUNS)
+def _mailbox_drops_its_second_value(original: Any) -> Any:
+    return lambda journal, name, is_mailbox: original(journal, name, False)
+
+
+@mutant("successor forgets the keys of signals", mailboxes, "to_idempotency_key", focus=_RUNS)
+def _successor_forgets_the_keys_of_signals(original: Any) -> Any:
+    return lambda journal, signal: original(Journal(), signal)
+
+
+@mutant("lasting key ends with its job", unique_keys, "job_leaving", focus=_RUNS)
+def _lasting_key_ends_with_its_job(original: Any) -> Any:
+    return lambda queue, job, ending: queue.policies.lasting.forget(job.id)
+
+
+@mutant("policy shortens a lasting key", unique_keys, "find_lasting_until_ms", focus=_RUNS)
+def _policy_shortens_a_lasting_key(original: Any) -> Any:
+    return lambda queue, row: original(queue, replace(row, retain_ms=1))
+
+
+@mutant("lasting key never expires", LastingKeys, "remove_expired", focus=_RUNS)
+def _lasting_key_never_expires(original: Any) -> Any:
+    return lambda self, now_ms: False
+
+
+@mutant("result loses its kept steps", step_values, "find_kept", focus=_RUNS)
+def _result_loses_its_kept_steps(original: Any) -> Any:
+    return lambda journal: {}

@@ -49,6 +49,7 @@ Read = (
     | tubes.ErrorsRequest
     | jobs.ChildResultsRequest
     | jobs.CheckpointsRequest
+    | jobs.StepValuesRequest
     | jobs.NextRequest
     | tubes.TubesRequest
     | tubes.TubeRequest
@@ -103,6 +104,7 @@ NodeReply = (
     | jobs.Waited
     | jobs.ChildResults
     | jobs.CheckpointsFound
+    | jobs.StepValuesFound
     | tubes.GroupsFound
     | tubes.FiguresFound
     | tubes.ErrorsFound

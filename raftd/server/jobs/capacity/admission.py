@@ -72,6 +72,7 @@ def is_from_producer(queue: Queue, session: AnySession | None, put: object) -> b
         if (unique := put.unique) is not None and (
             released_clients.is_result_record(put)
             or (not unique.replaces and (put.tube, unique.key) in queue.policies.unique)
+            or queue.policies.lasting.find_holder(put.tube, unique.key, queue.now_ms)
         ):
             return not queue.rules.enforces_limits
         claim = put.is_follow_up

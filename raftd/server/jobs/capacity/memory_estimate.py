@@ -73,6 +73,7 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
     if policies.last_version:
         stored_bytes += len(policies.tubes) * sizes.POLICY
         stored_bytes += len(policies.declarations) * sizes.DECLARATION
+        stored_bytes += policies.lasting.size_bytes + policies.finished.lasting_bytes
     if queue.schedules.by_name:
         stored_bytes += len(queue.schedules.by_name) * sizes.SCHEDULE + queue.schedules.body_bytes
     if queue.access.is_enabled:

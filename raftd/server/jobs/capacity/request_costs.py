@@ -11,6 +11,7 @@ from raftd.common.limits import MIN_STORED_BODY_BYTES
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.operations import Put
 from raftd.server.jobs.capacity import sizes
+from raftd.server.jobs.containers import lasting_keys
 from raftd.server.jobs.model.job import Job, ResultRecord
 from raftd.server.jobs.state import Queue
 from raftd.server.jobs.workflows import parents_and_replacements
@@ -100,6 +101,8 @@ class Cost(Struct, gc=False):
         if put.unique is not None:
             text += sizes.text_bytes(put.unique.key)
             memory += sizes.UNIQUE_KEY + sizes.text_bytes(put.unique.key) + sizes.POLICY_RECORD
+            if put.unique.is_lasting:
+                memory += lasting_keys.measure(put.tube, put.unique.key)
         if put.group:
             text += sizes.text_bytes(put.group)
             memory += sizes.MEMBER

@@ -84,6 +84,12 @@ JOURNAL = 450
 CHECKPOINT = 290
 RECORDED_CHECKPOINT = 250
 
+# Additions from feature level 13: a lasting key, the `ResultExtras` of a result, and each of the
+# steps that they keep.
+LASTING_KEY = 620
+RESULT_EXTRAS = 380
+KEPT_STEP = 220
+
 
 def of_body(size_bytes: int) -> int:
     """Return the bytes of memory for a job body of `size_bytes`.

@@ -46,6 +46,8 @@ def end_entry(queue: Queue, size_before_bytes: int, large_before_bytes: int) -> 
         or swept_id is not None
         or queue.result_records.unconverted
         or queue.policies.finished.releasing
+        or queue.policies.lasting.expiring.count
+        or queue.policies.finished.lasting_bytes
     )
     while has_upkeep and removals:
         step_ms = queue.now_ms - queue.now_ms % _EXPIRY_STEP_MS
@@ -83,8 +85,8 @@ def find_next_due_ms(queue: Queue) -> int | None:
     ):
         return queue.now_ms
     result, record = finished.expiring.min(), queue.result_records.expiring.min()
-    recorded = queue.policies.history.expiring.min()
-    expiries_ms = queue.keys.next_expiry_ms, result and result[0], recorded and recorded[0]
+    firsts = result, queue.policies.history.expiring.min(), queue.policies.lasting.expiring.min()
+    expiries_ms = queue.keys.next_expiry_ms, *(first[0] for first in firsts if first)
     times_ms = [time_ms + -time_ms % _EXPIRY_STEP_MS for time_ms in expiries_ms if time_ms]
     if idle_ms := abandoned_sets.find_next_idle_ms(queue):
         times_ms.append(idle_ms)
@@ -97,8 +99,8 @@ def remove_next_outdated(queue: Queue, until_ms: int) -> bool:
     1. Remove a framework's result that has expired by now.
     2. Convert a framework's result from an older format.
     3. Turn a result that was kept for a parent job, now removed, into an ordinary result.
-    4. Remove the protection of an idempotency key, a key, a job's result or a job's record that has
-       expired by the log time `until_ms`.
+    4. Remove the protection of an idempotency key, a key, a job's result, record or lasting key
+       that has expired by the log time `until_ms`.
     """
     if framework_results.expire_next(queue):
         return True
@@ -112,5 +114,6 @@ def remove_next_outdated(queue: Queue, until_ms: int) -> bool:
             queue.keys.remove_expired(until_ms)
             or finished.remove_expired(until_ms)
             or queue.policies.history.remove_expired(until_ms)
+            or queue.policies.lasting.remove_expired(until_ms)
         )
     return True

@@ -17,19 +17,20 @@ from raftd.server.jobs import placement, reservations
 from raftd.server.jobs.auth import permissions
 from raftd.server.jobs.auth.permissions import Refusal
 from raftd.server.jobs.capacity import admission
+from raftd.server.jobs.capacity.request_costs import Cost
 from raftd.server.jobs.handlers import parent_closing, time_to_run
 from raftd.server.jobs.levels import old_limits
 from raftd.server.jobs.model.job import Job, JobState
 from raftd.server.jobs.model.job_events import JobEventKind
 from raftd.server.jobs.model.session import AnySession
-from raftd.server.jobs.policies import failures, records
+from raftd.server.jobs.policies import failures, records, unique_keys
 from raftd.server.jobs.policies.failures import Cause, Report
-from raftd.server.jobs.policies.retained_results import DEFAULT_RETAIN_MS, FinishedJob
+from raftd.server.jobs.policies.retained_results import DEFAULT_RETAIN_MS, FinishedJob, ResultExtras
 from raftd.server.jobs.sessions import runs
 from raftd.server.jobs.state import Queue
 from raftd.server.jobs.tracking import attempts, history
 from raftd.server.jobs.tracking.departures import Departure, DoneEnding
-from raftd.server.jobs.workflows import parents_and_replacements, suspensions
+from raftd.server.jobs.workflows import parents_and_replacements, step_values, suspensions
 
 _DELETED, _COMPLETED = JobEventKind.DELETED, Departure.COMPLETED  # avoids slow enum lookups
 
@@ -43,11 +44,12 @@ def delete(
     token: int = 0,
     result: bytes = b"",
     unsent: o.UnsentResult = "",
+    read: o.ReadSignals | None = None,
 ) -> r.Deleted | Refusal:
     """Delete a job. Deleting an unreserved job requires manage permission on its tube."""
     job = permissions.find_reserved_job(queue, session, id, token)
     if isinstance(job, Job):
-        complete(queue, session, [job], [result], unsent=unsent)
+        complete(queue, session, [job], [result], None, unsent, read)
         return r.Deleted()
     job = job if token else _find_queued_job(queue, session, id)
     if not isinstance(job, Job):
@@ -75,7 +77,8 @@ def complete_runs(queue: Queue, session: AnySession, delete: o.Delete, index: in
             break
         is_last = index + 1 == len(held)
         jobs = [job] if is_last else runs.find_completable(queue, session, job, held, index + 1)
-        complete(queue, session, jobs, [delete.result] * len(jobs), delete.reports, delete.unsent)
+        results = [delete.result] * len(jobs)
+        complete(queue, session, jobs, results, delete.reports, delete.unsent, delete.read_signals)
         index += len(jobs)
     return index
 
@@ -87,6 +90,7 @@ def complete(
     results: list[bytes],
     reports: dict[int, o.AttemptReport] | None = None,
     unsent: o.UnsentResult = "",
+    read: o.ReadSignals | None = None,
 ) -> None:
     """Remove a run of reserved jobs as done. Either all their `results` are empty, or none is."""
     tube, has_kept_data = jobs[0].tube, queue.rules.has_kept_data
@@ -94,12 +98,16 @@ def complete(
     if queue.access.is_enabled and has_kept_data:
         owner = queue.access.holders.get(jobs[0].id, "")
     if queue.policies.histories and history.is_kept(tube):
-        completions = history.find_completions(queue, jobs)
+        completions = history.find_completions(queue, jobs, read)
     queue.observer.jobs_completed(jobs, reports if has_kept_data else None)
     reservations.end_reservations(queue, jobs)
     ending: DoneEnding = "empty" if queue.rules.keeps_results else "done"
     if results[0] or unsent or (tube.policy is not None and tube.policy.retain_ms):
         ending = _keep_results(queue, session, jobs, results, owner, unsent)
+    elif queue.workflows.journals.count and not (tube.policy or NO_POLICY).discards_results:
+        for job in jobs:
+            if step_values.find_kept(queue.workflows.journals.get(job.id)):
+                _store_results(queue, session, [job], [b""], owner)
     placement.remove(queue, jobs, _COMPLETED, owner, ending, completions)
     tube.cmd_delete += len(jobs)
     queue.on_job_event(_DELETED, jobs, session.key)
@@ -150,13 +158,34 @@ def _store_results(
             tube.name, failures, now_ms, until_ms, result, owner, parent, is_default
         )
         if queue.rules.has_budgets:
-            queue.policies.finished.add(job.id, finished, owner)
+            extras = None
+            if queue.workflows.journals.count or queue.policies.lasting.size_bytes:
+                finished, extras = _add_extras(queue, job, finished)
+            queue.policies.finished.add(job.id, finished, owner, extras)
             if not is_default:
                 admission.charge_debt(queue, session, len(result))
         elif queue.rules.has_kept_data:
             queue.policies.finished.add(job.id, finished)
         else:
             old_limits.store_result(queue, job.id, finished)
+
+
+def _add_extras(
+    queue: Queue, job: Job, finished: FinishedJob
+) -> tuple[FinishedJob, ResultExtras | None]:
+    """Return a result with the job's kept steps, and for as long as the job's key lasts.
+
+    Beyond the allowance of running tasks, only the key lasts, and the result can be evicted.
+    """
+    steps = step_values.find_kept(queue.workflows.journals.get(job.id))
+    key = queue.policies.lasting.by_id.get(job.id)
+    if key is not None and not queue.policy_record(job).origin:
+        until_ms = unique_keys.find_lasting_until_ms(queue, key)
+        finished = finished._replace(until_ms=until_ms, is_default=False)
+        cost = Cost(memory_bytes=len(finished.result))
+        if admission.admit(queue, None, cost, is_started=True) is None:
+            return finished, ResultExtras(steps, is_lasting=True)
+    return finished, ResultExtras(steps) if steps else None
 
 
 def report_attempt(queue: Queue, session: AnySession, report: o.ReportAttempt) -> r.UnchangedJobs:

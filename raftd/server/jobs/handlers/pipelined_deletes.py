@@ -84,7 +84,8 @@ def _apply_all(queue: Queue, gateway: GatewayState, requests: list[Any]) -> None
             return operation_table.TRANSITIONS[o.Delete][0](queue, session, delete)
         jobs = runs.find_completable(queue, session, job, held, index + 1)
         end = index + len(jobs)
-        job_operations.complete(queue, session, jobs, [each.result for each in deletes[index:end]])
+        results = [each.result for each in deletes[index:end]]
+        job_operations.complete(queue, session, jobs, results, read=delete.read_signals)
         return r.UnchangedJobs([])
 
     while index < len(requests):

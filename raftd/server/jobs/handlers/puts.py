@@ -100,6 +100,10 @@ def _put_new(queue: Queue, session: AnySession, put: o.Put) -> r.OperationReply:
             rejection := old_requests.check_unique_put(queue, session, cost)
         ):
             return rejection
+        if holder := queue.policies.lasting.find_holder(put.tube, put.unique.key, queue.now_ms):
+            if put.unique.replaces:
+                return r.KeyReused()
+            return unique_puts.put_duplicate(queue, session, put, holder, cost)
         existing = unique_keys.find_unique_job(queue, put.tube, put.unique.key)
         if (
             existing is None
@@ -111,7 +115,9 @@ def _put_new(queue: Queue, session: AnySession, put: o.Put) -> r.OperationReply:
         if put.unique.replaces:
             return unique_puts.put_replacing(queue, session, put, put.unique, existing, cost)
         if existing is not None:
-            return unique_puts.put_duplicate(queue, session, put, existing, cost)
+            return unique_puts.put_duplicate(queue, session, put, existing.id, cost)
+        if put.unique.is_lasting and not unique_keys.find_retention_ms(queue, put.tube):
+            return r.NotRetained(put.tube)
     if rejection := admission.admit_put(queue, session, cost, put.is_follow_up, put.running_job):
         return rejection
     first_id = queue.last_id + 1
@@ -155,5 +161,6 @@ def put_back(queue: Queue, session: AnySession, put: c.PutBack) -> r.Reply:
         return r.NotFound()
     queue.policies.finished.forget(put.id)
     queue.policies.history.forget(put.id)
+    unique_keys.job_restored(queue, put.id)
     placement.restore(queue, put, session.key)
     return r.Inserted(put.id)

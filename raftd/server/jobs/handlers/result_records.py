@@ -41,7 +41,7 @@ def store_result_record(
         reply = store_record(queue, session, record, put, cost)
         return r.ResultRecordStored(not reply.is_repeat) if type(reply) is r.InsertedMany else reply
     if record.if_absent:
-        return unique_puts.put_duplicate(queue, session, put, job, cost)
+        return unique_puts.put_duplicate(queue, session, put, job.id, cost)
     return unique_puts.put_replacing(queue, session, put, put.unique, job, cost)
 
 
@@ -52,7 +52,7 @@ def store_record(
     tube, key, set_name = record.tube, record.key, record.set_name
     old = framework_results.find(queue, tube, key, queue.now_ms)
     if old is not None and record.if_absent:
-        return unique_puts.put_duplicate(queue, session, put, old, cost)
+        return unique_puts.put_duplicate(queue, session, put, old.id, cost)
     owner, store = permissions.identity(queue, session), find_store(tube)
     cost.store_as_record(tube, old)
     if not queue.rules.has_budgets:

@@ -10,15 +10,17 @@ from raftd.protocol.schema import replies as r
 from raftd.server.jobs.auth import permissions
 from raftd.server.jobs.capacity import admission, depths, sizes
 from raftd.server.jobs.capacity.request_costs import Cost, Rejection
+from raftd.server.jobs.containers import lasting_keys
 from raftd.server.jobs.handlers import job_operations, puts
 from raftd.server.jobs.levels import old_requests
 from raftd.server.jobs.model.job import Job
 from raftd.server.jobs.model.session import AnySession
 from raftd.server.jobs.model.tube import Tube
 from raftd.server.jobs.policies.overflow_and_dead_letters import has_room_in_all
-from raftd.server.jobs.policies.unique_keys import find_unique_job
+from raftd.server.jobs.policies.unique_keys import find_holder, find_retention_ms
 from raftd.server.jobs.state import Queue
-from raftd.server.jobs.workflows import parents_and_replacements
+from raftd.server.jobs.workflows import mailboxes, parents_and_replacements
+from raftd.server.jobs.workflows.journals import measure_checkpoint
 
 #: The most tubes, and the most parents, that the search for a cycle visits.
 _MAX_WAITS = 100
@@ -29,12 +31,26 @@ def delete_and_put(queue: Queue, session: AnySession, step: o.DeleteAndPut) -> r
     job = permissions.find_reserved_job(queue, session, *step.job)
     if not isinstance(job, Job):
         return r.UnchangedJobs([step.job[0]]) if type(job) is r.NotFound else job
+    heir, cost, lasting = None, Cost(), queue.policies.lasting
     for put in step.puts:
         if put.parent and (refusal := puts.check_parent(queue, session, put.parent)):
             return refusal
-        if put.unique and find_unique_job(queue, put.tube, put.unique.key) not in (None, job):
+        if put.unique is None:
+            continue
+        if (holder := find_holder(queue, put.tube, put.unique.key)) == job.id:
+            heir = put
+        elif holder:
             return r.KeyReused()
-    cost = Cost()
+        if put.unique.is_lasting and lasting.find_holder(put.tube, put.unique.key, queue.now_ms):
+            cost.memory_bytes -= lasting_keys.measure(put.tube, put.unique.key)  # it only moves
+        elif put.unique.is_lasting and not find_retention_ms(queue, put.tube):
+            return r.NotRetained(put.tube)
+    inherited, read = {}, step.read_signals
+    if heir and read is not None and (journal := queue.workflows.journals.get(job.id)):
+        inherited, read = mailboxes.find_inheritance(journal, job.id, read), None
+    for name, value in inherited.items():
+        cost.memory_bytes += measure_checkpoint(name, value.body)
+    cost.memory_bytes += sizes.JOURNAL * bool(inherited)
     for put in step.puts:
         cost.add_put(queue, put, (put.tube,))
     if not queue.rules.has_budgets:
@@ -62,8 +78,11 @@ def delete_and_put(queue: Queue, session: AnySession, step: o.DeleteAndPut) -> r
     first_id = queue.last_id + 1
     depths.record(queue, cost, first_id)
     for put in step.puts:
+        if put is heir:  # before the insertion, which can deliver the job
+            for name, value in inherited.items():
+                queue.workflows.journals.add_checkpoint(queue.last_id + 1, name, value)
         puts.insert_jobs(queue, session, queue.tube(put.tube), put)
-    job_operations.delete(queue, session, *step.job, step.result, step.unsent)
+    job_operations.delete(queue, session, *step.job, step.result, step.unsent, read)
     return r.InsertedMany(first_id, cost.jobs, False)
 
 

@@ -21,7 +21,7 @@ from raftd.server.jobs.workflows import groups
 
 
 def put_duplicate(
-    queue: Queue, session: AnySession, put: o.Put, existing: Job, cost: Cost
+    queue: Queue, session: AnySession, put: o.Put, holder: int, cost: Cost
 ) -> r.OperationReply:
     """Return the id of the job that has the put's unique key. Only an idempotency key is stored."""
     rejection: Rejection | None = None
@@ -30,7 +30,7 @@ def put_duplicate(
     elif queue.rules.enforces_limits and put.key:
         key_cost = Cost(jobs=1, other_bytes=text_bytes(put.key))
         rejection = admission.admit_put(queue, session, key_cost, claim=False)  # it needs no space
-    return rejection or r.InsertedMany(existing.id, 1, True)
+    return rejection or r.InsertedMany(holder, 1, True)
 
 
 def put_replacing(

@@ -8,6 +8,8 @@ If the policy sets no time, a result is a *default result*. Its handler may have
 accident, so it must cost others nothing: it is in no result set, counts toward no limit or quota,
 and has only the space that all other data leaves unused. It does not expire before its parent is
 removed, but can be evicted.
+
+The result of a job with a lasting key counts toward the memory limit, and is never evicted.
 """
 
 from __future__ import annotations
@@ -15,9 +17,12 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from typing import Annotated, NamedTuple
 
+from msgspec import Struct
+
 from raftd.protocol.schema.levels import Since
 from raftd.server.jobs.capacity import sizes
 from raftd.server.jobs.capacity.kept_data import Kept
+from raftd.server.jobs.containers.id_table import IdTable
 from raftd.server.jobs.containers.result_sets import ResultSets
 from raftd.server.jobs.containers.sorted_pages import SortedPages
 
@@ -42,6 +47,25 @@ class FinishedJob(NamedTuple):
     is_default: Annotated[bool, Since(13)] = False
 
 
+#: The number of values and the last value of a job's steps, by name.
+KeptSteps = dict[str, tuple[int, bytes]]
+
+
+class ResultExtras(Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """What only some results have: the values of kept steps, and the exemption from eviction."""
+
+    since = 13
+
+    steps: KeptSteps
+    is_lasting: bool = False
+
+    def measure(self) -> int:
+        return sizes.RESULT_EXTRAS + sum(
+            sizes.KEPT_STEP + sizes.text_bytes(name) + len(body)
+            for name, (_, body) in self.steps.items()
+        )
+
+
 class FinishedJobs:
     """Finished jobs in order of completion."""
 
@@ -50,6 +74,9 @@ class FinishedJobs:
         self._result_sets = result_sets
         self.jobs: OrderedDict[int, FinishedJob] = OrderedDict()
         self.bytes = 0  # total size of the results
+        self.extras: IdTable[ResultExtras] = IdTable()
+        #: The memory of the results that are never evicted.
+        self.lasting_bytes = 0
         #: (until_ms, id) of the results that are not kept for a parent.
         self.expiring: SortedPages[tuple[int, int]] = SortedPages()
         #: (parent, id) of the default results that are kept for a parent.
@@ -63,22 +90,31 @@ class FinishedJobs:
         job = self.jobs.get(id)
         return job if job is not None and (job.parent or now_ms < job.until_ms) else None
 
-    def add(self, id: int, job: FinishedJob, set_owner: str = "") -> None:
+    def add(
+        self, id: int, job: FinishedJob, set_owner: str = "", extras: ResultExtras | None = None
+    ) -> None:
         """Append a job. `set_owner` applies if its result is the first of a result set."""
         if id in self.jobs:  # the job was restored, and has finished again
             self.forget(id)
         self.jobs[id] = job
         self.bytes += len(job.result)
+        size_bytes = len(job.result)
+        if extras is not None:
+            self.extras.add(id, extras)
+            size_bytes += extras.measure()
         if job.parent and not job.is_default:
-            size_bytes = sizes.PINNED_RESULT + len(job.result)
+            size_bytes += sizes.PINNED_RESULT
             pinned = self._result_sets.get_or_create(("", job.parent), set_owner)
             self._result_sets.add(pinned, id, size_bytes)
             pinned.finished_ms = job.finished_ms
             self.pinned_bytes += size_bytes
+            return
+        size_bytes += sizes.RESULT
+        (self.unpinned if job.parent else self.expiring).add((job.parent or job.until_ms, id))
+        if extras is not None and extras.is_lasting:
+            self.lasting_bytes += size_bytes
         else:
-            (self.unpinned if job.parent else self.expiring).add((job.parent or job.until_ms, id))
             pool = self._kept.default_results if job.is_default else self._kept.results
-            size_bytes = sizes.RESULT + len(job.result)
             self._kept.add(pool, job.owner, "result", (job.finished_ms, id), size_bytes)
 
     def forget(self, id: int) -> None:
@@ -86,17 +122,23 @@ class FinishedJobs:
         if job is None:
             return
         self.bytes -= len(job.result)
+        size_bytes = len(job.result)
+        if (extras := self.extras.get(id)) is not None:
+            del self.extras[id]
+            size_bytes += extras.measure()
         if job.parent and not job.is_default:
-            size_bytes = sizes.PINNED_RESULT + len(job.result)
+            size_bytes += sizes.PINNED_RESULT
             pinned = self._result_sets.by_key["", job.parent]
             self._result_sets.remove(pinned, id, size_bytes)
             pinned.finished_ms = None
             self.pinned_bytes -= size_bytes
+            return
+        size_bytes += sizes.RESULT
+        (self.unpinned if job.parent else self.expiring).remove((job.parent or job.until_ms, id))
+        if extras is not None and extras.is_lasting:
+            self.lasting_bytes -= size_bytes
         else:
-            index = self.unpinned if job.parent else self.expiring
-            index.remove((job.parent or job.until_ms, id))
             pool = self._kept.default_results if job.is_default else self._kept.results
-            size_bytes = sizes.RESULT + len(job.result)
             self._kept.remove(pool, job.owner, "result", (job.finished_ms, id), size_bytes)
 
     def remove_expired(self, now_ms: int) -> bool:
@@ -116,7 +158,7 @@ class FinishedJobs:
         if (id := self._find_child(self.releasing[0])) is None:
             self.releasing.popleft()
         else:
-            self.add(id, self.jobs[id]._replace(parent=0))
+            self.add(id, self.jobs[id]._replace(parent=0), extras=self.extras.get(id))
 
     def _find_child(self, parent: int) -> int | None:
         """Return the id of a job whose result is kept for `parent`."""

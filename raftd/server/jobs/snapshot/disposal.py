@@ -22,9 +22,10 @@ def clear_in_steps(queue: Queue) -> Iterator[None]:
     yield from queue.result_records.expiring.clear_in_steps()
     yield from queue.policies.finished.expiring.clear_in_steps()
     yield from queue.policies.finished.unpinned.clear_in_steps()
-    history = queue.policies.history
-    for index in history.by_id, history.expiring, history.keys:
-        yield from index.clear_in_steps()
+    yield from queue.policies.finished.extras.clear_in_steps()
+    for records in queue.policies.history, queue.policies.lasting:
+        for index in records.by_id, records.expiring, records.keys:
+            yield from index.clear_in_steps()
     for pool in queue.kept.pools:
         for holding in pool.holdings.values():
             for items in holding.items.values():

@@ -23,11 +23,12 @@ from raftd.server.jobs.auth.users import Token
 from raftd.server.jobs.capacity.allowances import Space
 from raftd.server.jobs.containers.idempotency_keys import KeyUse
 from raftd.server.jobs.containers.job_records import JobRecord
+from raftd.server.jobs.containers.lasting_keys import LastingKey
 from raftd.server.jobs.containers.schedule_table import CompletedSchedule
 from raftd.server.jobs.model.group_data import GroupRules
 from raftd.server.jobs.model.job import JobState, StoredBody
 from raftd.server.jobs.model.tube import Lease
-from raftd.server.jobs.policies.retained_results import FinishedJob
+from raftd.server.jobs.policies.retained_results import FinishedJob, ResultExtras
 from raftd.server.jobs.tracking.departures import Departure, Ending, ResultLoss
 from raftd.server.jobs.tracking.job_details import AttemptState, JobDetails
 from raftd.server.jobs.workflows.journals import Journal
@@ -311,6 +312,22 @@ class FinishedPiece(Piece, frozen=True, tag=26):
     """Finished jobs, in order of completion. Since feature level 4."""
 
     rows: list[tuple[int, FinishedJob]]
+
+
+class ResultExtrasPiece(Piece, frozen=True, tag=100):
+    """Like `FinishedPiece`, for the results that have extras: (job, result, extras)."""
+
+    since = 13
+
+    rows: list[tuple[int, FinishedJob, ResultExtras]]
+
+
+class LastingKeysPiece(Piece, frozen=True, tag=101):
+    """The unique keys that outlast their jobs: (job, key)."""
+
+    since = 13
+
+    rows: list[tuple[int, LastingKey]]
 
 
 class JobRecordsPiece(Piece, frozen=True, tag=84):

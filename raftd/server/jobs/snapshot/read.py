@@ -140,10 +140,15 @@ class Loader:
             case p.PolicyRecordsPiece():
                 for record in piece.rows:
                     self._load_policy_record(machine.jobs[record[0]], PolicyRecord(*record[1:]))
-            case p.FinishedPiece():
-                for id, finished in piece.rows:
+            case p.FinishedPiece() | p.ResultExtrasPiece():
+                for id, finished, *extras in piece.rows:
                     tube, owner = self._share(finished.tube), self._share(finished.owner)
-                    policies.finished.add(id, finished._replace(tube=tube, owner=owner))
+                    policies.finished.add(
+                        id, finished._replace(tube=tube, owner=owner), "", *extras
+                    )
+            case p.LastingKeysPiece():
+                for id, lasting in piece.rows:
+                    policies.lasting.add(id, lasting)
             case p.JobRecordsPiece():
                 policies.history.last_number = piece.last_number
                 for id, ended in piece.rows:

@@ -80,6 +80,9 @@ def _dump(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Pi
         )
         yield from map(p.ResultSetsPiece, _batches(result_sets, max_named_items))
     yield from _dump_results(queue, piece_bytes)
+    lasting = queue.policies.lasting.by_id
+    keys = ((id, lasting[id]) for id in lasting.sorted_ids())
+    yield from map(p.LastingKeysPiece, _batches(keys, max_named_items))
     yield from _dump_history(queue.policies.history, piece_bytes)
     yield from _dump_endings(queue, max_named_items, omit_locations)
     yield from map(p.CancelledPiece, _batches(sorted(queue.tracking.cancelled), max_named_items))
@@ -224,7 +227,17 @@ def _dump_results(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
     if not queue.rules.keeps_results:
         count = _OWNED_RESULT_FIELDS if queue.rules.has_kept_data else _OLD_RESULT_FIELDS
         rows = ((id, job[:count]) for id, job in rows)
-    yield from map(p.FinishedPiece, _sized_batches(rows, lambda row: len(row[1][4]), piece_bytes))
+    extras = queue.policies.finished.extras
+    for has_extras, part in groupby(rows, lambda row: row[0] in extras):
+        if has_extras:
+            extended = ((id, job, extras[id]) for id, job in part)
+            batches = _sized_batches(
+                extended, lambda row: len(row[1].result) + row[2].measure(), piece_bytes
+            )
+            yield from map(p.ResultExtrasPiece, batches)
+        else:
+            plain = _sized_batches(part, lambda row: len(row[1][4]), piece_bytes)
+            yield from map(p.FinishedPiece, plain)
 
 
 def _dump_history(table: JobRecords, piece_bytes: int) -> Iterator[p.Piece]:

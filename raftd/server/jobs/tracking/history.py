@@ -14,6 +14,8 @@ from raftd.common.limits import (
     MAX_RECORDED_BODY_BYTES,
     MIN_STORED_BODY_BYTES,
 )
+from raftd.protocol.schema import checkpoint_names as names
+from raftd.protocol.schema.operations import ReadSignals
 from raftd.protocol.schema.replies import JobOutcome
 from raftd.server.jobs.containers.job_records import JobRecord
 from raftd.server.jobs.model.job import Job, ResultRecord
@@ -21,6 +23,7 @@ from raftd.server.jobs.model.tube import Tube
 from raftd.server.jobs.policies import records
 from raftd.server.jobs.state import Queue
 from raftd.server.jobs.tracking import attempts
+from raftd.server.jobs.workflows import mailboxes
 from raftd.server.jobs.workflows.journals import Journal
 
 
@@ -29,6 +32,7 @@ class Completion(NamedTuple):
 
     started_ms: int
     worker: str
+    read: ReadSignals | None = None
 
 
 def is_kept(tube: Tube | None) -> bool:
@@ -37,10 +41,14 @@ def is_kept(tube: Tube | None) -> bool:
     return policy is not None and policy.has_history and policy.retain_ms > 0
 
 
-def find_completions(queue: Queue, jobs: Iterable[Job]) -> dict[int, Completion]:
+def find_completions(
+    queue: Queue, jobs: Iterable[Job], read: ReadSignals | None
+) -> dict[int, Completion]:
     """Return the current attempts of reserved jobs, by job id."""
     return {
-        job.id: Completion(attempts.find_started_ms(queue, job), attempts.find_worker(queue, job))
+        job.id: Completion(
+            attempts.find_started_ms(queue, job), attempts.find_worker(queue, job), read
+        )
         for job in jobs
     }
 
@@ -77,7 +85,9 @@ def job_leaving(
         return
     assert tube.policy is not None
     details = queue.tracking.find_details(job.id)
-    started_ms, worker = completion or (0, details.failures[-1][1] if details.failures else "")
+    last_worker = details.failures[-1][1] if details.failures else ""
+    started_ms, worker, read = completion or Completion(0, last_worker)
+    journal = queue.workflows.journals.get(job.id)
     body = draft.body if draft else job.body if len(job.body) < MIN_STORED_BODY_BYTES else b""
     assert isinstance(body, bytes)
     table.last_number += 1
@@ -100,11 +110,20 @@ def job_leaving(
         failures,
         queue.clients.errors.get(job.id) or "",
         worker,
-        _list_checkpoints(journal) if (journal := queue.workflows.journals.get(job.id)) else (),
+        _list_checkpoints(journal, read) if journal else (),
     )
     table.add(job.id, record)
 
 
-def _list_checkpoints(journal: Journal) -> tuple[tuple[str, int, int, int], ...]:
+def _list_checkpoints(
+    journal: Journal, read: ReadSignals | None
+) -> tuple[tuple[str, int, int, int], ...]:
     newest = list(islice(reversed(journal.checkpoints.items()), MAX_CHECKPOINTS_LISTED))
-    return tuple((name, each.time_ms, each.run_ms, len(each.body)) for name, each in newest[::-1])
+    renamed = {
+        slot: names.join(names.UNREAD, name, names.parse(slot).use)
+        for slot, name in ({} if read is None else mailboxes.find_unread(journal, read)).items()
+    }
+    return tuple(
+        (renamed.get(name, name), each.time_ms, each.run_ms, len(each.body))
+        for name, each in newest[::-1]
+    )

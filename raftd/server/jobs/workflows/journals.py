@@ -40,6 +40,10 @@ class Journal(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     token: int = 0
     awaits: str = ""
 
+    @property
+    def all_awaits(self) -> tuple[str, ...]:
+        return (self.awaits,)
+
 
 def measure_checkpoint(name: str, body: bytes) -> int:
     return sizes.CHECKPOINT + sizes.text_bytes(name) + len(body)
@@ -57,6 +61,13 @@ class Journals(SideTable[Journal]):
         assert name not in journal.checkpoints, "a checkpoint is written once (I73)"
         journal.checkpoints[_share_name(name)] = checkpoint
         journal.size_bytes += measure_checkpoint(name, checkpoint.body)
+        self[id] = journal
+
+    def replace_value(self, id: int, name: str, body: bytes) -> None:
+        """Change the value of a checkpoint, which keeps its place. Only an operator does this."""
+        journal = self.pop(id)
+        journal.size_bytes += len(body) - len(journal.checkpoints[name].body)
+        journal.checkpoints[name] = journal.checkpoints[name]._replace(body=body)
         self[id] = journal
 
     def record_wait(self, job: Job, name: str) -> Journal:

@@ -178,7 +178,7 @@ def _find_jobs(command: _Request) -> Iterator[tuple[Right, int]]:
     elif isinstance(command, o.Checkpoint):
         yield Right.WORK, command.job[0]
     elif isinstance(command, o.Signal):
-        yield Right.PUT, command.id
+        yield Right.MANAGE if command.replaces else Right.PUT, command.id
     elif isinstance(command, o.JobsOperation):
         right = _JOB_RIGHTS.get(type(command), Right.WORK)
         yield from ((right, job if isinstance(job, int) else job[0]) for job in command.jobs)

@@ -1,4 +1,4 @@
-"""The lookup of a job's checkpoints, for the client protocol and HTTP."""
+"""The lookup of a job's checkpoints and step values, for the client protocol and HTTP."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from itertools import islice
 from raftd.common.limits import MAX_CHECKPOINTS_LISTED, MAX_DELIVERED_BYTES
 from raftd.protocol.wire import client as w
 from raftd.server.jobs.machine import StateMachine
+from raftd.server.jobs.workflows import step_values
 from raftd.server.jobs.workflows.journals import Journal
+from raftd.server.node.gateway.job_waits import find_outcome
 
 
 def find_checkpoints(
@@ -43,3 +45,27 @@ def _find_recorded(
         for name, time_ms, run_ms, size_bytes in record.checkpoints[max(0, read.after) :]
     ]
     return w.CheckpointsFound(found, len(record.checkpoints))
+
+
+def find_step_values(
+    machine: StateMachine, read: w.StepValuesRequest, now_ms: int, readable: Container[str]
+) -> w.StepValuesFound:
+    """Return the next values of a step of a job in a `readable` tube, or the one that was kept."""
+    end, job = find_outcome(machine, read.job, now_ms, readable), machine.jobs.get(read.job)
+    if end.outcome == "unknown" or (job is not None and job.tube.name not in readable):
+        return w.StepValuesFound(None)
+    values = step_values.list_values(machine.workflows.journals.get(read.job), read.name)
+    total, finished = len(values), machine.policies.finished
+    if end.outcome == "done" and finished.find(read.job, now_ms):
+        extras = finished.extras.get(read.job)
+        if extras is not None and read.name in extras.steps:
+            total, last = extras.steps[read.name]
+            values = [last]
+    gone = total - len(values)
+    after = max(gone, read.after if read.after >= 0 else total - 1)
+    page, size_bytes = [], 0
+    for value in values[after - gone :][:MAX_CHECKPOINTS_LISTED]:
+        page.append(value)
+        if (size_bytes := size_bytes + len(value)) >= MAX_DELIVERED_BYTES:
+            break
+    return w.StepValuesFound(page, after + len(page), total, end.outcome != "pending", end.tube)

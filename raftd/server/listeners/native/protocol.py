@@ -259,8 +259,8 @@ class ClientProtocol(HelloProtocol):
 
     def _wait_for_job(self, request: w.WaitRequest) -> None:
         """Start a wait. It can take a long time, so it is not counted as in flight."""
-        if request.value and max(map(len, request.value)) > MAX_UNIQUE_KEY_LENGTH:
-            text = f"the tube or the key is longer than {MAX_UNIQUE_KEY_LENGTH} characters"
+        if max(map(len, (request.step, *(request.value or ())))) > MAX_UNIQUE_KEY_LENGTH:
+            text = f"the tube, key or step is longer than {MAX_UNIQUE_KEY_LENGTH} characters"
             self._reply_now(request.id, w.Failed(AdminOutcome.INVALID, text))
             return
         self.node.job_waits.wait(
@@ -511,6 +511,7 @@ REQUIRED_PERMISSIONS: dict[type, Need | None] = {
             w.AttentionRequest,
             w.ChildResultsRequest,
             w.CheckpointsRequest,
+            w.StepValuesRequest,
             w.NextRequest,
             w.TubesRequest,
             w.TubeRequest,

@@ -53,7 +53,7 @@ from raftd.server.listeners.auth.read_permissions import (
 )
 from raftd.server.listeners.auth.refusals import OPERATE
 from raftd.server.listeners.native import workers
-from raftd.server.listeners.native.checkpoints import find_checkpoints
+from raftd.server.listeners.native.checkpoints import find_checkpoints, find_step_values
 from raftd.server.listeners.native.finished_jobs import find_finished, find_former_holder
 from raftd.server.listeners.native.workflows import (
     find_child_results,
@@ -183,6 +183,10 @@ def _find_checkpoints(view: _View, read: w.CheckpointsRequest) -> w.CheckpointsF
     return find_checkpoints(view.machine, read, view.now_ms, view.permissions.readable)
 
 
+def _find_step_values(view: _View, read: w.StepValuesRequest) -> w.StepValuesFound:
+    return find_step_values(view.machine, read, view.now_ms, view.permissions.readable)
+
+
 def _to_job_reply(view: _View, job: Job | None) -> w.JobFound:
     if job is None or not view.permissions.can_read(job.tube.name):
         return w.JobFound(None)
@@ -197,6 +201,9 @@ def describe_job(
     attempt, is_reserved = machine.tracking.attempts.get(job.id), job.state is JobState.RESERVED
     started_ms = find_running_since_ms(machine, job) if is_reserved else None
     buried_ms = job.buried_ms if job.state is JobState.BURIED else 0
+    unique = (
+        lasting.key if (lasting := machine.policies.lasting.by_id.get(job.id)) else record.unique
+    )
     return w.JobInfo(
         id=job.id,
         tube=job.tube.name,
@@ -233,7 +240,7 @@ def describe_job(
             w.FailedAttemptInfo(max(0, now_ms - time_ms), worker, error)
             for time_ms, worker, error in details.failures
         ),
-        unique=job.key.decode() if type(job) is ResultRecord else record.unique,
+        unique=job.key.decode() if type(job) is ResultRecord else unique,
         group=machine.workflows.find_group_name(job.id),
         parent=parents_and_replacements.find_parent_id(machine, job),
         children=machine.workflows.describe_children(job.id),
@@ -488,6 +495,7 @@ READS: dict[type, _Read] = {
     ),
     w.ChildResultsRequest: _Read(_find_child_results, lambda machine: 10 * MAX_CHILDREN_SCANNED),
     w.CheckpointsRequest: _Read(_find_checkpoints, lambda machine: MAX_CHECKPOINTS_LISTED),
+    w.StepValuesRequest: _Read(_find_step_values, lambda machine: MAX_CHECKPOINTS_LISTED),
     w.FiguresRequest: _Read(_find_figures, lambda machine: MAX_COUNTED_JOBS),
     w.ErrorsRequest: _Read(_find_errors, lambda machine: MAX_EVENTS_LISTED),
     w.TubeRequest: _Read(_find_tube),

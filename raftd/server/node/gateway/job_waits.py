@@ -1,4 +1,4 @@
-"""Clients that wait for the end of a job, or for a result record that a framework will store.
+"""Clients that wait for the end of a job, for a value of its steps, or for a framework's result.
 
 A wait is not replicated. It starts with a linearizable read of the job's outcome. If the job has
 not ended, this node checks it again after each of its events. A client that loses its connection
@@ -15,12 +15,13 @@ from typing import Any, cast
 from raftd.common.clock import DelayedCall, cancel_if_active
 from raftd.common.limits import MAX_WAIT_MS, MAX_WAITS
 from raftd.protocol.schema.replies import JobOutcome, TooMany
-from raftd.protocol.wire.client import Awaited, Waited
+from raftd.protocol.wire.client import Awaited, AwaitedStep, Waited
 from raftd.server.jobs.capacity import framework_results
 from raftd.server.jobs.machine import StateMachine
 from raftd.server.jobs.model.job import JobState, ResultRecord
-from raftd.server.jobs.tracking.departures import DONE_ENDINGS, DoneEnding
+from raftd.server.jobs.tracking.departures import DONE_ENDINGS, DoneEnding, Ending
 from raftd.server.jobs.work_budget import LINE_UNITS, RESULT_BYTES_PER_UNIT
+from raftd.server.jobs.workflows import step_values
 from raftd.server.node.gateway.ordered_channel import Done, OrderedChannel
 from raftd.server.node.state import NodeState
 
@@ -44,6 +45,8 @@ def find_outcome(
     """
     if isinstance(id, tuple):
         return _find_result_record(machine, *id, now_ms) if id[0] in readable else Waited("unknown")
+    if isinstance(id, AwaitedStep):
+        return _find_step(machine, id, now_ms, readable)
     if (job := machine.jobs.get(id)) is not None:
         record = machine.policy_record(job)
         if not record.dead_reason and job.state is JobState.BURIED:
@@ -63,7 +66,7 @@ def find_outcome(
     else:
         found = Waited("unknown")
     # A dead letter that a worker has completed is still dead to the client that put it.
-    if job is None and (ending := machine.tracking.endings.find(id)) is not None:
+    if job is None and (ending := _find_ending(machine, id, now_ms)) is not None:
         tube, outcome = ending
         if outcome in DONE_ENDINGS:
             if found.outcome != "done":
@@ -72,6 +75,22 @@ def find_outcome(
         elif outcome != "evicted":
             found = Waited(cast(JobOutcome, outcome), tube)
     return found if found.tube in readable else Waited("unknown")
+
+
+def _find_ending(machine: StateMachine, id: int, now_ms: int) -> tuple[str, Ending] | None:
+    key = machine.policies.lasting.find(id, now_ms)
+    lasting = (key.tube, key.ending) if key is not None and key.ending else None
+    return machine.tracking.endings.find(id) or lasting
+
+
+def _find_step(
+    machine: StateMachine, step: AwaitedStep, now_ms: int, readable: Container[str]
+) -> Waited:
+    found = find_outcome(machine, step.job, now_ms, readable)
+    if found.outcome != "pending":
+        return Waited(found.outcome, found.tube)
+    values = step_values.list_values(machine.workflows.journals.get(step.job), step.name)
+    return Waited("done", found.tube) if len(values) > step.after else found
 
 
 def _find_result_record(
@@ -100,6 +119,8 @@ class _JobWait:
 
     @property
     def subject(self) -> _Subject:
+        if isinstance(self.job, AwaitedStep):
+            return self.job.job
         return self.job[:2] if isinstance(self.job, tuple) else self.job
 
 
@@ -113,6 +134,9 @@ class JobWaits:
         self._node = node
         self._next_event = 0  # position of the first job event that has not been checked
         self._next_entry = 0  # the first entry whose events have not been checked
+        #: The awaited jobs that have stored a step since the last poll. This is an ordered set.
+        self._stepped: dict[int, None] = {}
+        node.job_events.observer.on_step = self._step_stored
 
     def wait(
         self,
@@ -153,11 +177,17 @@ class JobWaits:
         if self._next_entry < events.first_complete_entry:  # a snapshot has skipped events
             ids = list(self.by_job)
         else:
-            ids = list(self._find_changed())
+            ids = [*self._find_changed(), *self._stepped]
+        self._stepped.clear()
         self._skip_events()
         for id in dict.fromkeys(ids):
             for wait in list(self.by_job.get(id, ())):
                 self._check(wait)
+
+    def _step_stored(self, id: int, name: str) -> None:
+        waits = self.by_job.get(id, ())
+        if any(isinstance(wait.job, AwaitedStep) and wait.job.name == name for wait in waits):
+            self._stepped[id] = None
 
     def _find_changed(self) -> Iterator[_Subject]:
         events, jobs = self._node.job_events, self._node.machine.jobs

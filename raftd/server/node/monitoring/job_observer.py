@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import OrderedDict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import TypeVar
 
@@ -95,7 +95,12 @@ class JobObserver(MeasurementListener):
         self._former_names: OrderedDict[int, str] = OrderedDict()
         #: Limits for the pending records of ended jobs. They are lower if there are many tubes.
         self.max_ended_jobs, self.head_bytes = MAX_ENDED_JOBS, HEAD_BYTES
+        #: Called with the id of a job and the name of a step that has stored a value.
+        self.on_step: Callable[[int, str], None] = super().step_stored
         self.follow(machine)
+
+    def step_stored(self, id: int, name: str) -> None:
+        self.on_step(id, name)
 
     def follow(self, machine: StateMachine) -> None:
         """Observe `machine`, whose earlier events are unknown."""

@@ -8,6 +8,7 @@ Rejected for the errors that all endpoints share.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
@@ -24,7 +25,7 @@ from raftd.protocol.schema.operations import (
 )
 from raftd.protocol.schema.replies import JobTooBig, OutOfMemory
 from raftd.protocol.schema.users import Right
-from raftd.protocol.wire.client import JobInfo
+from raftd.protocol.wire.client import Awaited, JobInfo, Waited
 from raftd.server.jobs.machine import StateMachine
 from raftd.server.jobs.model.job import Job
 from raftd.server.jobs.model.tube import ReadableIndex, Tube
@@ -150,6 +151,24 @@ class QueueApi:
         if not permissions.can_read(job.tube.name):
             return Rejected("no-such-job")
         return refuse(permissions, *((right, job.tube.name) for right in rights))
+
+    async def _wait(self, request: RoutedRequest, awaited: Awaited, timeout_s: float) -> Waited:
+        """Wait up to `timeout_s` for the end of a job or a value of its steps."""
+        waits = self._node.job_waits
+        with self._exchange(request, timeout_s + HTTP_REPLY_TIMEOUT_S) as exchange:
+            exchange.cancel_on_logout()
+            start = partial(
+                waits.wait,
+                exchange.session,
+                awaited,
+                s.ms(timeout_s),
+                lambda: request.permissions.readable,
+            )
+            try:
+                found: Waited = await exchange.run(start)
+            finally:
+                waits.cancel(exchange.session)
+        return found
 
     async def _read(
         self,

@@ -27,7 +27,7 @@ from raftd.protocol.wire.schedule_document import (
     encode_body,
 )
 from raftd.protocol.wire.tube_names import TubeName
-from raftd.protocol.wire.validation import find_problem
+from raftd.protocol.wire.validation import describe_missing_retention, find_problem
 from raftd.server.jobs.machine import StateMachine
 from raftd.server.jobs.placement import apply_defaults
 from raftd.server.web.http.problems import RETRY_SOON, Rejected
@@ -63,11 +63,11 @@ class Unique(s.Input):
 
     key: s.UniqueKey
     until: Annotated[
-        Literal["deleted", "reserved"],
+        Literal["deleted", "reserved", "forgotten"],
         Meta(
             description=(
-                "Whether to release the key when the job is `deleted` or dead, or when "
-                "it is first `reserved`."
+                "Whether to release the key when the job is `deleted` or dead, when it is first "
+                "`reserved`, or when it is `forgotten`: the tube's `retain_s` after its end."
             )
         ),
     ] = "deleted"
@@ -195,6 +195,8 @@ class PutApi(QueueApi):
                 tubes = self._node.machine.tubes
                 has_tube = not put.only_existing or any(name in tubes for name in put.tubes)
                 raise Rejected("no-waiting-parent" if put.parent and has_tube else "no-such-tube")
+            case r.KeyReused() if put.unique and put.unique.replaces and not put.key:
+                raise Rejected("key-reused", "A job with `until: forgotten` cannot be replaced.")
             case r.KeyReused():
                 raise Rejected("key-reused")
         raise explain_no_room(reply)
@@ -257,9 +259,11 @@ class PutApi(QueueApi):
 
 
 def explain_no_room(reply: object) -> Rejected:
-    """Return the error for new jobs that are too large, or do not fit into their tube."""
+    """Return the error for new jobs that are too large, or that their tube does not accept."""
     if isinstance(reply, r.TubeFull):
         return Rejected("tube-full", headers=RETRY_SOON)
+    if isinstance(reply, r.NotRetained):
+        return BadRequest(describe_missing_retention(reply.tube), "bad-job")
     return Rejected("job-too-large")
 
 
@@ -430,4 +434,5 @@ def to_unique(unique: Unique | UnsetType) -> operations.Unique | None:
         s.ms(unique.for_s or 0),
         unique.replace,
         s.ms(unique.max_delay_s or 0),
+        unique.until == "forgotten",
     )

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Literal
 
 from msgspec import UNSET, Struct, UnsetType
 
-from raftd.common.limits import HTTP_REPLY_TIMEOUT_S
 from raftd.protocol.schema.replies import JobOutcome
-from raftd.protocol.wire.client import Waited
 from raftd.protocol.wire.schedule_document import Base64
 from raftd.server.jobs.machine import StateMachine
 from raftd.server.node.gateway.job_waits import find_outcome
@@ -56,20 +53,7 @@ class ResultApi(QueueApi):
     @route("GET", "/v1/jobs/{id}/outcome", problems=("no-such-job",))
     async def _outcome(self, request: RoutedRequest, id: int, options: _WaitQuery) -> Outcome:
         """Show the outcome and result of a job, optionally waiting until it ends."""
-        timeout_s, waits = options.timeout_s, self._node.job_waits
-        with self._exchange(request, timeout_s + HTTP_REPLY_TIMEOUT_S) as exchange:
-            exchange.cancel_on_logout()
-            start = partial(
-                waits.wait,
-                exchange.session,
-                id,
-                s.ms(timeout_s),
-                lambda: request.permissions.readable,
-            )
-            try:
-                found: Waited = await exchange.run(start)
-            finally:
-                waits.cancel(exchange.session)
+        found = await self._wait(request, id, options.timeout_s)
         if found.outcome == "unknown":
             raise Rejected("no-such-job", "The job is unknown, or the user has no read access.")
         result = s.body_fields(found.result) if found.result is not None else {}

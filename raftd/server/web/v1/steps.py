@@ -1,4 +1,4 @@
-"""Endpoints for the checkpoints, the signals and the timeline of a job."""
+"""Endpoints for the checkpoints, step values, signals and the timeline of a job."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from typing import Annotated, Any
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from raftd.common.limits import MAX_CHECKPOINTS_LISTED, MAX_STEP_NAME_LENGTH
+from raftd.common.limits import MAX_CHECKPOINTS_LISTED, MAX_KEY_LENGTH, MAX_STEP_NAME_LENGTH
 from raftd.protocol.schema import operations
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.users import Right
-from raftd.protocol.wire.client import CheckpointsRequest
+from raftd.protocol.wire.client import AwaitedStep, CheckpointsRequest, StepValuesRequest
 from raftd.protocol.wire.schedule_document import Base64, JsonBody, encode_body
 from raftd.protocol.wire.timeline import TimelineRow, build_timeline, to_timeline_request
 from raftd.protocol.wire.validation import find_problem
 from raftd.server.jobs.machine import StateMachine
-from raftd.server.listeners.native.checkpoints import find_checkpoints
+from raftd.server.listeners.native.checkpoints import find_checkpoints, find_step_values
 from raftd.server.listeners.native.finished_jobs import find_finished
 from raftd.server.listeners.native.reads import describe_job
 from raftd.server.web.http.problems import Rejected
@@ -28,9 +28,39 @@ from raftd.server.web.v1.workflows import Successor
 
 _TOO_LARGE = "The value exceeds the size of a job, or the limit for all checkpoints of a job."
 
+_StepName = Annotated[str, Meta(min_length=1, max_length=MAX_STEP_NAME_LENGTH)]
+
 
 class _Position(s.Input):
     after: Annotated[s.NonNegative, Meta(description="The number of checkpoints to skip.")] = 0
+
+
+class _StepQuery(s.Input):
+    name: _StepName
+    after: Annotated[
+        int,
+        Meta(
+            ge=-1, le=s.MAX_U32, description="The number of values to skip, or -1 for the newest."
+        ),
+    ] = 0
+    timeout_s: s.LongPollTimeout = 0
+
+
+class StepValue(Struct):
+    """A value of a step. That of a task is JSON text."""
+
+    body: str | UnsetType = UNSET
+    base64: Base64 | UnsetType = UNSET
+
+
+class StepValueList(Struct):
+    """Values, oldest first. `after` continues behind them, and `more` is true if others are stored.
+    `has_ended`: the job has ended or is dead, so that a further request would not wait."""
+
+    values: list[StepValue]
+    after: int
+    more: bool
+    has_ended: bool
 
 
 class CheckpointView(Struct):
@@ -60,7 +90,8 @@ class Timeline(Struct):
 
 class NewCheckpoint(Held):
     """A checkpoint of a reserved job. Its value is `json` or `base64`, or the id of the `child`
-    that this request puts. With `resets_attempts`, a new checkpoint gives the job new attempts."""
+    that this request puts. With `resets_attempts`, a new checkpoint gives the job new attempts.
+    With `is_kept`, the last value of the step's name stays with the job's result."""
 
     name: s.CheckpointName
     json: JsonBody = UNSET
@@ -68,13 +99,21 @@ class NewCheckpoint(Held):
     child: Successor | UnsetType = UNSET
     resets_attempts: bool = False
     run_s: Annotated[float, Meta(ge=0, le=s.MAX_U32, description="The step's duration.")] = 0
+    is_kept: bool = False
 
 
 class NewSignal(s.Input):
-    """A signal with the value `json`. Without a value, the wait ends as at its timeout."""
+    """A signal with the value `json`. Without a value, the wait ends as at its timeout.
 
-    name: Annotated[str, Meta(min_length=1, max_length=MAX_STEP_NAME_LENGTH)]
+    With `repeats`, the value is appended to a mailbox. A request that repeats a recent `key` stores
+    nothing. `replace` is the position of a value, from 1, to replace in a dead or buried job.
+    """
+
+    name: _StepName
     json: JsonBody = UNSET
+    repeats: bool = False
+    key: Annotated[str, Meta(max_length=MAX_KEY_LENGTH)] = ""
+    replace: s.NonNegative = 0
 
 
 class Signalled(Struct):
@@ -126,6 +165,23 @@ class StepApi(QueueApi):
 
         return await self._read(request, query, lambda machine: MAX_CHECKPOINTS_LISTED)
 
+    @route("GET", "/v1/jobs/{id}/step", problems=("no-such-job",))
+    async def _read_step(self, request: RoutedRequest, id: int, step: _StepQuery) -> StepValueList:
+        """List the values that a step has stored, optionally waiting for the next."""
+
+        def query(machine: StateMachine, now_ms: int) -> StepValueList:
+            read = StepValuesRequest(1, id, step.name, step.after)
+            found = find_step_values(machine, read, now_ms, request.permissions.readable)
+            if found.values is None:
+                raise Rejected("no-such-job")
+            values = [StepValue(**s.body_fields(value)) for value in found.values]
+            return StepValueList(values, found.after, found.after < found.total, found.has_ended)
+
+        if step.timeout_s:
+            awaited = AwaitedStep(id, step.name, max(0, step.after))
+            await self._wait(request, awaited, step.timeout_s)
+        return await self._read(request, query, lambda machine: MAX_CHECKPOINTS_LISTED)
+
     @route("GET", "/v1/jobs/{id}/timeline", problems=("no-such-job",))
     async def _show_timeline(self, request: RoutedRequest, id: int) -> Timeline:
         """Show where the steps of a job stand. The job can also be in the history of its tube."""
@@ -157,7 +213,7 @@ class StepApi(QueueApi):
         if body.child is not UNSET:
             child = to_put(self._node.machine, body.child.tube, [body.child])
             check_sizes(child.jobs, self._node.max_job_size)
-        options = body.resets_attempts, s.ms(body.run_s)
+        options = body.resets_attempts, s.ms(body.run_s), False, body.is_kept
         operation = operations.Checkpoint((id, body.token), body.name, value, child, *options)
         reply = await self._store(request, id, operation, Right.WORK)
         return Checkpointed(reply.is_stored, reply.child or None, reply.is_last_attempt)
@@ -165,12 +221,14 @@ class StepApi(QueueApi):
     @route(
         "POST",
         "/v1/jobs/{id}/signal",
-        problems=("no-such-job", "job-too-large", *OPERATION_PROBLEMS),
+        problems=("no-such-job", "job-too-large", "key-reused", *OPERATION_PROBLEMS),
     )
     async def _signal(self, request: RoutedRequest, id: int, body: NewSignal) -> Signalled:
         """Send a signal to a job, which may wait for it now or later."""
-        operation = operations.Signal(id, body.name, _encode(body.json))
-        return Signalled((await self._store(request, id, operation, Right.PUT)).is_stored)
+        options = body.repeats, body.key, body.replace
+        operation = operations.Signal(id, body.name, _encode(body.json), *options)
+        right = Right.MANAGE if body.replace else Right.PUT
+        return Signalled((await self._store(request, id, operation, right)).is_stored)
 
     async def _store(
         self,
@@ -185,6 +243,10 @@ class StepApi(QueueApi):
         match reply := r.JobTooBig() if is_too_large else await self._perform(request, operation):
             case r.Checkpointed():
                 return reply
+            case r.KeyReused():
+                raise Rejected("key-reused")
+            case r.NotFound() if right is Right.MANAGE:
+                raise Rejected("no-such-job", "No dead or buried job with this id has that value.")
             case r.NotFound():
                 problem = "stale-token" if right is Right.WORK else "no-such-job"
                 raise self._explain(request, id, problem, right)

@@ -122,6 +122,13 @@ class Finish(Completion, kw_only=True):
 
     token: s.Token
     put: Annotated[list[Successor], Meta(min_length=1, max_length=MAX_JOBS_PER_PUT)]
+    read_signals: Annotated[
+        dict[str, s.NonNegative] | None,
+        Meta(
+            description="The number of values that the job has read of each signal. With this "
+            "field, the successor that takes the job's unique key receives the other values."
+        ),
+    ] = None
 
 
 def _find_parent(machine: StateMachine, request: RoutedRequest, id: int) -> Parent:
@@ -225,7 +232,7 @@ class WorkflowApi(QueueApi):
         ]
         check_sizes([put.jobs[0] for put in puts], node.max_job_size)
         result = encode_result(body, node.max_result_size)
-        operation = operations.DeleteAndPut((id, body.token), puts, result)
+        operation = operations.DeleteAndPut((id, body.token), puts, result, "", body.read_signals)
         if problem := find_problem(operation):
             raise BadRequest(problem, "bad-job")
         match reply := await self._perform(request, operation):

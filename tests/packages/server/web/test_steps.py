@@ -91,3 +91,53 @@ def test_invalid_request_names_its_problem(listener, path, fields, problem):
     put(listener)
     listener.reserve()
     assert listener.problem("POST", f"/v1/jobs/{path}", fields) == problem
+
+
+def test_mailbox_passes_to_a_successor_and_a_stopped_job_has_its_signal_replaced(listener):
+    put(listener, unique={"key": "cart"})
+    token = listener.reserve()[0]["token"]
+    for value in 1, 1, 2:
+        assert post(listener, "1/signal", name="m", json=value, repeats=True, key=f"k{value}")[
+            "is_stored"
+        ]
+    again = {"name": "m", "json": 3, "key": "k1"}
+    assert listener.problem("POST", "/v1/jobs/1/signal", again) == (422, "key-reused")
+    heir = {"tube": "t", "body": "x", "unique": {"key": "cart"}}
+    post(listener, "1/finish", token=token, put=[heir], read_signals={"m": 1})
+    fix = {"name": "m", "json": "two", "replace": 1}
+    assert listener.problem("POST", "/v1/jobs/2/signal", fix) == (404, "no-such-job")
+    post(listener, "2/bury", token=listener.reserve()[0]["token"])
+    post(listener, "2/signal", **fix)
+    stored = {
+        each["name"]: each["body"] for each in get(listener, "jobs/2/checkpoints")["checkpoints"]
+    }
+    assert (stored["signal:m"], "signal#2:m" in stored) == ('"two"', False)
+
+
+def test_run_with_a_lasting_key_is_read_while_it_runs_and_after_its_end(listener):
+    job = {"body": "x", "unique": {"key": "order", "until": "forgotten"}}
+    status, problem = listener.request("POST", "/v1/tubes/t/jobs", job)
+    assert (status, "retain_s" in problem["detail"]) == (422, True)
+    listener.request("PUT", "/v1/tubes/t/policy", {"retain_s": 600})
+    put(listener, **job)
+    token = listener.reserve()[0]["token"]
+    assert get(listener, "jobs/1/step?name=s&timeout_s=0.1")["values"] == []
+    poll = listener.begin("GET", "/v1/jobs/1/step?name=s&timeout_s=50")
+    post(listener, "1/checkpoints", token=token, name="step:other", json=0)
+    assert not listener.cluster.run(300, lambda: poll.response is not None)
+    post(listener, "1/checkpoints", token=token, name="step:s", json=1, is_kept=True)
+    assert listener.cluster.run(300, lambda: poll.response is not None)
+    assert poll.response[1] == {
+        "values": [{"body": "1"}],
+        "after": 1,
+        "more": False,
+        "has_ended": False,
+    }
+    poll = listener.begin("GET", "/v1/jobs/1/step?name=s&after=1&timeout_s=50")
+    listener.request("DELETE", f"/v1/jobs/1?token={token}")
+    assert listener.cluster.run(300, lambda: poll.response is not None)
+    assert (poll.response[1]["values"], poll.response[1]["has_ended"]) == ([], True)
+    assert get(listener, "jobs/1/step?name=s&after=-1")["values"] == [{"body": "1"}]
+    assert listener.request("POST", "/v1/tubes/t/jobs", job) == (200, {"ids": [1], "exists": True})
+    assert get(listener, "tubes/t/unique?key=order&history=true")["outcome"] == "done"
+    assert listener.problem("GET", "/v1/jobs/9/step?name=s") == (404, "no-such-job")

@@ -201,6 +201,9 @@ def _check_idle(application: Application) -> None:
     left_bytes = kept.size_bytes - kept.errors.size_bytes - kept.result_sets.size_bytes
     results = machine.policies.finished
     left_bytes -= sum(sizes.RESULT + len(results.jobs[id].result) for _, id in results.unpinned)
+    extras = (results.extras.get(id) for _, id in results.unpinned)
+    left_bytes -= sum(each.measure() for each in extras if each is not None)
+    left_bytes += results.lasting_bytes + machine.policies.lasting.expiring.count
     drafts = (row for row in machine.policies.history.by_id.values() if not row.outcome)
     left_bytes -= sum(draft.measure() for draft in drafts)
     is_empty = not left_bytes and not machine.result_records.by_tube

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from raftd.lab.sim.checks.records import require
 from raftd.protocol.schema import commands as c
 from raftd.protocol.schema import operations as o
-from raftd.protocol.schema.checkpoint_names import CHILD
+from raftd.protocol.schema.checkpoint_names import CHILD, SIGNAL, join
 from raftd.server.jobs.machine import StateMachine
 from raftd.server.jobs.model.job import Job
 from raftd.server.jobs.workflows.journals import StoredCheckpoint
@@ -33,7 +33,8 @@ class CheckpointCheck:
             if machine.jobs.get(job.id) is job:
                 stored = journals[job.id].checkpoints if job.id in journals else {}
                 text = f"a checkpoint of job {job.id} has changed"
-                require(known.items() <= stored.items(), "I73", text)
+                changed = {name for name, value in known.items() if stored.get(name) != value}
+                require(not changed or changed <= _find_replaced(data, job.id), "I73", text)
                 self._check_new_children(job, stored)
         self._known = [(machine.jobs[id], dict(row.checkpoints)) for id, row in journals.items()]
         self._last_id = machine.last_id
@@ -64,6 +65,15 @@ class CheckpointCheck:
             is_due = parent is not None and parent.timer_ms is not None
             has_child = job.id in workflows.parent_ids.values()
             require(has_child or is_due, "I74", f"job {job.id} has missed the end of its children")
+
+
+def _find_replaced(data: bytes, id: int) -> set[str]:
+    """Return the signals of a job that an entry requests to replace."""
+    payload = c.decode_payload(data) if data else None
+    commands = payload.commands if isinstance(payload, c.Batch) else ()
+    operations = (each.what for each in commands if isinstance(each, c.SessionRequest))
+    signals = (each for each in operations if isinstance(each, o.Signal) and each.id == id)
+    return {join(SIGNAL, each.name, each.replaces) for each in signals if each.replaces}
 
 
 def _find_waits(data: bytes) -> Iterator[tuple[o.JobAndToken, o.Wakeup]]:

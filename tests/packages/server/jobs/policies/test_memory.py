@@ -172,7 +172,21 @@ def record_checkpoints(queue):
         queue.request(o.CancelJobs(list(IDS[start : start + 100])))
 
 
+def finish_runs(queue, is_lasting, steps=0):
+    queue.set(mail=Policy(retain_ms=60_000))
+    for id in IDS:
+        queue.request(o.Put("mail", [JOB], unique=o.Unique(f"order-{id}", is_lasting=is_lasting)))
+        (job,) = queue.request(o.Reserve(["mail"])).jobs
+        for number in range(steps):
+            name = f"step:status-{number}"
+            queue.request(o.Checkpoint((job.id, job.token), name, b"v" * 20, is_kept=True))
+        queue.request(o.Delete([(job.id, job.token)], b"r" * 20))
+
+
 FILLS = {
+    "lasting keys": lambda queue: finish_runs(queue, True),
+    "kept steps": lambda queue: finish_runs(queue, False, 1),
+    "many kept steps": lambda queue: finish_runs(queue, False, 6),
     "suspended jobs": lambda queue: store_checkpoints(queue, 1),
     "checkpoints": lambda queue: store_checkpoints(queue, 6),
     "recorded checkpoints": record_checkpoints,
