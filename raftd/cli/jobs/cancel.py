@@ -17,7 +17,8 @@ def cancel(ids: tuple[int, ...], cluster: ClusterClient) -> None:
     """Cancel jobs. A job that is not reserved is removed immediately.
 
     The worker of a reserved job is notified, and the job is removed when its attempt ends. Use
-    `raftd wait` to learn whether that attempt still succeeded.
+    `raftd wait` to learn whether that attempt still succeeded. A job whose steps have begun first
+    runs again to clean up; `raftd delete` removes it without that.
 
     Exit with status 1 if a job does not exist. The other jobs are still cancelled.
     """

@@ -29,6 +29,7 @@ _EVENT_TEXTS = {
     "dead": "declared dead",
     "dropped": "removed from a full tube",
     "superseded": "removed, because its replacement runs instead",
+    "cleaning-up": "cancelled, to clean up",
     "put-back": "put back",
 }
 

@@ -51,7 +51,7 @@ def export_lines(
             except NotFound:  # the job has just ended
                 continue
             tally.losses.update(_find_losses(job, steps, policy or _NO_POLICY))
-            if not job.is_damaged and not job.cancelled:
+            if not job.is_damaged and (steps or not job.cancelled):
                 converted = _to_line(job, steps, policy or _NO_POLICY)
                 tally.add(converted)
                 tally.on_progress(tally.jobs, max(tally.jobs, total))
@@ -90,7 +90,9 @@ def _read_steps(client: Client, job: JobInfo) -> dict[str, bytes]:
         if stored.name.startswith(names.DEADLINE) and stored.body.isdigit():
             stored_ms = round((time.time() - stored.age) * 1000)
             steps[stored.name] = b"%d" % (stored_ms + int(stored.body))
-    return steps
+    if job.cancelled and any(not name.startswith(names.RECEIVED) for name in steps):
+        steps.setdefault(names.CANCEL, b"")  # its import makes the job clean up
+    return {} if job.cancelled and names.CANCEL not in steps else steps
 
 
 def _list_open_children(steps: dict[str, bytes]) -> list[str]:
@@ -134,7 +136,7 @@ def _find_losses(job: JobInfo, steps: dict[str, bytes], policy: PolicyDocument) 
     """Describe the properties of a job that a file cannot hold."""
     if job.is_damaged:
         return ["not exported, because the body is damaged"]
-    if job.cancelled:
+    if job.cancelled and not steps:
         return ["not exported, because of a cancellation"]
     is_retry = job.state == "delayed" and job.reserves > 0
     children = _list_open_children(steps)

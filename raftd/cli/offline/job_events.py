@@ -43,6 +43,7 @@ _DESCRIPTIONS = {
     JobEventKind.DEAD: "declared dead; {state}",
     JobEventKind.EXPIRED: "removed: its time to live expired",
     JobEventKind.CANCELLED: "removed: it was cancelled",
+    JobEventKind.CLEANUP: "cancelled, and runs again to clean up; {state}",
     JobEventKind.SUPERSEDED: "removed: its replacement runs instead",
     JobEventKind.DROPPED: "removed: it was the oldest job of a full tube",
 }

@@ -67,8 +67,11 @@ class DeathLog:
     def attempt_ended(self, reservation: Reservation, is_tracked: bool = False) -> None:
         """Log the job if it has died in an attempt whose end is committed."""
         job, operation = reservation.job, reservation.failure
-        if reservation.cancelled or (operation is None and not reservation.timed_out):
+        is_cancelled = reservation.cancelled and not job.needs_cleanup
+        if is_cancelled or (operation is None and not reservation.timed_out):
             return  # the job is done or handed back, or the cluster removes it
+        if reservation.until and (operation is None or isinstance(operation, operations.Fail)):
+            return  # the job is suspended until its step is tried again
         level = logging.WARNING if reservation.is_death_handled else logging.ERROR
         has_limit = reservation.default_max_attempts is not None
         describe = partial(Failure, job.id, job.tube, job.failures + 1, level=level)

@@ -55,6 +55,8 @@ class Core(Subscriptions):
         for subscription in self._subscriptions.values():
             self._send_credit(subscription)
         self._touch(list(self.reservations), now_s)  # this recovers a stop notice that was lost
+        for reservation in list(self.reservations.values()):
+            reservation.report_signal()  # the notice of a signal can be lost too
 
     def _session_ended(self) -> list[Callable[[], object]]:
         """Discard the session's reservations, and queue its subscriptions for the new session."""

@@ -46,6 +46,8 @@ _FIRST_PREFIXES = STEP, FAILURE, SIGNAL, DEADLINE, CHILD, RESULT
 #: The prefixes that are followed by a name, and those that are not.
 NAMED = *_FIRST_PREFIXES, START, ERROR, MAILBOX, TIMEOUT, KEEP
 UNNAMED = CANCEL, DEATH, KICK
+#: The beginnings of the checkpoints that a job can receive before it runs.
+RECEIVED = SIGNAL[:-1], MAILBOX
 
 _NAME = re.compile(r"([^#/:]*)(?:#([1-9][0-9]{0,8}))?(?:/([1-9][0-9]{0,8}))?:(.*)", re.DOTALL)
 _STEP_ERROR = re.compile(r'step ("(?:[^"\\\x00-\x1f]|\\["\\bfnrt]|\\u[0-9a-f]{4})*"): ')

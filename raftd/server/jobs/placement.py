@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from raftd.common.limits import MIN_STORED_BODY_BYTES
 from raftd.protocol.schema import commands as c
+from raftd.protocol.schema.checkpoint_names import DEATH
 from raftd.protocol.schema.operations import NewJob, Put
 from raftd.server.jobs import reservations
 from raftd.server.jobs.containers.side_tables import OptionRows
@@ -78,6 +79,7 @@ def make_delayed(
 
 def make_buried(queue: Queue, job: Job, event: JobEventKind, session: SessionKey | None) -> None:
     job.state = JobState.BURIED
+    record_death(queue, job)
     turns.end_retries(job)
     last = job.tube.buried.max()
     key = last[0] + 1 if last is not None else 1
@@ -91,6 +93,13 @@ def make_buried(queue: Queue, job: Job, event: JobEventKind, session: SessionKey
     parents_and_replacements.count_buried(queue, job, 1)
     queue.on_job_event(event, [job], session)
     reservations.reservation_ended(queue, job.tube)
+
+
+def record_death(queue: Queue, job: Job) -> None:
+    """Mark the point at which a job with steps has died or was buried, for its next worker."""
+    journals = queue.workflows.journals
+    if queue.rules.reports_checkpoints and journals.has_begun(job.id):
+        journals.append_event(job.id, DEATH, queue.now_ms, job.tube.name.encode())
 
 
 def enqueue(
@@ -208,10 +217,17 @@ def discard_queued(queue: Queue, job: Job, departure: Departure) -> None:
 def remove_if_cancelled(
     queue: Queue, job: Job, event: JobEventKind, session: SessionKey | None
 ) -> bool:
-    """Remove a job whose reservation has ended with `event`, if it was cancelled meanwhile."""
+    """Remove a job whose reservation has ended with `event`, if it was cancelled meanwhile.
+
+    A job whose steps have begun is queued for its cleanup instead.
+    """
     if job.id not in queue.tracking.cancelled:
         return False
     report_event(queue, job, event, session)
+    if _must_clean_up(queue, job):
+        queue.tracking.cancelled.remove(job.id)
+        _begin_cleanup(queue, job)
+        return True
     discard(queue, job, Departure.CANCELLED)
     reservations.reservation_ended(queue, job.tube)
     queue.drop_if_unused(job.tube)
@@ -227,16 +243,52 @@ def report_event(queue: Queue, job: Job, event: JobEventKind, session: SessionKe
 def cancel(queue: Queue, job: Job) -> None:
     """Remove a job. If it is reserved, mark it instead, and notify its worker.
 
-    A marked job is removed when its reservation ends, and counts as done only if it is deleted.
+    A marked job is removed when its reservation ends, and counts as done only if it is deleted. A
+    job whose steps have begun is not removed, but cleans up.
     """
+    cleans_up = job.state is not JobState.BURIED and _must_clean_up(queue, job)
+    if cleans_up and job.id in queue.workflows.cleanups:
+        return
+    queue.workflows.cleanups.discard(job.id)  # of a dead job, whose new children are cancelled too
     if job.state is not JobState.RESERVED:
         reservations.dequeue(queue, [job])
+        if cleans_up:
+            _begin_cleanup(queue, job)
+            return
         discard(queue, job, Departure.CANCELLED)
         reservations.queued_job_removed(queue, job.tube)
         queue.drop_if_unused(job.tube)
     elif job.id not in queue.tracking.cancelled:
         queue.tracking.cancelled.add(job.id)
         attempts.notify_worker(queue, job, "cancelled")
+        if cleans_up:
+            unique_keys.free_unique_key(queue, job)
+
+
+def _must_clean_up(queue: Queue, job: Job) -> bool:
+    has_begun = queue.rules.cleans_up and queue.workflows.journals.has_begun(job.id)
+    return has_begun and not queue.policy_record(job).dead_reason
+
+
+def _begin_cleanup(queue: Queue, job: Job) -> None:
+    """Queue a dequeued job for its cleanup, with new attempts and a new time to live.
+
+    It waits while a timer cancels its children, which therefore excludes those of the cleanup.
+    """
+    workflows = queue.workflows
+    parent = workflows.parents.get(job.id)
+    workflows.cleanups[job.id] = has_children = parent is not None and parent.pending > 0
+    workflows.journals[job.id].token = 0  # it is no longer suspended
+    unique_keys.free_unique_key(queue, job)
+    records.cancel_expiry(queue, job)
+    if records.failed_attempts(queue, job):
+        queue.edit_policy_record(job).ignored_attempts = job.started_attempts
+    if has_children:
+        parents_and_replacements.set_timer(queue, job.id, queue.now_ms)
+        make_delayed(queue, job, WAITING_MS, JobEventKind.CLEANUP, None)
+    else:
+        records.start_ttl(queue, job)
+        make_ready(queue, job, JobEventKind.CLEANUP, None)
 
 
 # -- new jobs -----------------------------------------------------------------------------------

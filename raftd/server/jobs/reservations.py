@@ -13,6 +13,7 @@ from raftd.common.limits import MAX_CREDIT, MAX_DELIVERED_BYTES
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.users import Right
 from raftd.server.jobs.auth import permissions
+from raftd.server.jobs.capacity import headroom
 from raftd.server.jobs.containers.timers import Kind, Timer
 from raftd.server.jobs.model.job import URGENT_PRI, WAITING_MS, Job, JobState
 from raftd.server.jobs.model.job_events import JobEventKind
@@ -159,7 +160,7 @@ def deliver_jobs(queue: Queue, wait: Wait, job: Job, max_jobs: int) -> int:
         else:
             waits.end_reserve(queue, wait, r.NotAuthorized())
         return 0
-    run = runs.find_ready(job, max_jobs) if max_jobs > 1 else (job,)
+    run = runs.find_ready(queue, job, max_jobs) if max_jobs > 1 else (job,)
     jobs, sizes = waits.measure_deliveries(queue, run, MAX_DELIVERED_BYTES - wait.unconfirmed_bytes)
     reserve(queue, session, jobs, wait)
     if wait.takes_turns:
@@ -276,6 +277,8 @@ def reserve(queue: Queue, session: AnySession, jobs: list[Job], wait: Wait | Non
     if queue.policies.policy_records.count:
         for job in jobs:
             records.job_reserved(queue, job)
+    if queue.workflows.journals.count:
+        headroom.job_running(queue, jobs[0])  # a longer run means that no job is favored
     queue.on_job_event(_RESERVED_EVENT, jobs, key)
 
 

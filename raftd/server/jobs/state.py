@@ -371,6 +371,10 @@ class Queue:
         record = self.policies.policy_records.get(job.id)
         return job.failures if record is None else job.failures - record.ignored_attempts
 
+    def needs_cleanup(self, job: Job) -> bool:
+        """Return whether a job runs only to clean up. The task of a dead letter runs as usual."""
+        return job.id in self.workflows.cleanups and not self.policy_record(job).dead_reason
+
     def is_last_attempt(self, job: Job) -> bool:
         """Return whether a reserved job is dead if its attempt fails."""
         policy = job.tube.policy

@@ -79,6 +79,9 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             "former parent": workflows.former_parent_ids.get(job.id) or 0,
             "depth": workflows.depths.get(job.id) or 0,
             "checkpoints, awaits, suspended": _describe_journal(machine, job),
+            "race": (race := workflows.races.get(job.id)) and [*race.others, {*race.child_ids}],
+            "cleanup": {None: "", True: "children", False: "due"}[workflows.cleanups.get(job.id)],
+            "place": list(workflows.favored.get(job.id) or ()),
         }
         for job in machine.jobs.values()
     }
@@ -287,6 +290,9 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             *workflows.former_parent_ids,
             *workflows.depths,
             *workflows.journals,
+            *workflows.races,
+            *workflows.cleanups,
+            *workflows.favored,
             *workflows.replacements,
         }
         - jobs.keys(),
@@ -386,6 +392,9 @@ def describe_model(model: Model) -> list[Description]:
                 job["awaits"],
                 job["suspended"] and job["state"] == "delayed",
             ],
+            "race": race if any(race := [*job["other awaits"], job["awaited children"]]) else None,
+            "cleanup": job["cleanup"],
+            "place": list(job["place"] or ()),
         }
         for id, job in model.jobs.items()
     }

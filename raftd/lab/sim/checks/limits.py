@@ -10,7 +10,9 @@ from raftd.lab.sim.checks.records import require
 from raftd.protocol.schema import commands as c
 from raftd.server.jobs.capacity import sizes
 from raftd.server.jobs.machine import StateMachine
+from raftd.server.jobs.workflows.journals import measure_checkpoint
 
+_EVENTS = "death", "kick"
 #: The position of each pool, and the divisor of the limit that gives its largest share.
 _KEYS, _ERRORS, _RESULTS = (0, 4), (2, 4), (3, 2)
 
@@ -27,8 +29,10 @@ def check_memory(machine: StateMachine, stored_before_bytes: int, data: bytes) -
     connections = sum(len(gateway.sessions) for gateway in machine.gateways.values())
     dead_bytes = sizes.TUBE + sizes.GROUP + sizes.TUBE_GROUPS + MAX_GROUP_LENGTH
     exempt_bytes = (machine.watches + connections) * sizes.TUBE + machine.policies.dead * dead_bytes
-    for journal in machine.workflows.journals.values():  # nor for the wait of a job
+    for journal in machine.workflows.journals.values():  # nor for a job's wait, deaths and kicks
         exempt_bytes += sizes.JOURNAL + sizes.text_bytes(journal.awaits) if journal.awaits else 0
+        events = (item for item in journal.checkpoints.items() if item[0].startswith(_EVENTS))
+        exempt_bytes += sum(measure_checkpoint(name, stored.body) for name, stored in events)
     max_bytes = space.memory_base_bytes + 5 * limit_bytes // 16 + exempt_bytes
     if usage.stored_bytes > max(max_bytes, stored_before_bytes):
         commands = getattr(c.decode_payload(data), "commands", ())

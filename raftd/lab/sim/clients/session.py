@@ -393,10 +393,15 @@ class SimSession:
         # take their children for its own.
         by_key = {each.key: each for each in reserved[-2:] if each.job.body != PUT_BACK_BODY}
         ids = [*self._parents[-5:], *self._jobs[-20::8]]
-        operation = workflows.choose_checkpoint_operation(
-            Random(x), tubes, self._make_body(x), ids, list(by_key)
+        random = Random(x)
+        operation: operations.ConnectionOperation = workflows.choose_checkpoint_operation(
+            random, tubes, self._make_body(x), ids, list(by_key)
         )
-        if not isinstance(operation, operations.Release):
+        if self._level >= r.JournalNotice.since:
+            operation = workflows.vary_checkpoint_operation(
+                random, operation, ids + self._jobs[-2:]
+            )
+        if not isinstance(operation, operations.Release | operations.Fail):
             self._request(operation)
         elif self._is_supported(operation):
             self._end_attempt(by_key[operation.jobs[0]], operation)

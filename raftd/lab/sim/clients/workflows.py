@@ -10,7 +10,16 @@ from msgspec.structs import replace
 from raftd.common.limits import ENDLESS_PAUSE_MS
 from raftd.lab.sim.model.policies import GROUP_EXAMPLES
 from raftd.protocol.schema import operations as o
-from raftd.protocol.schema.checkpoint_names import CHILD, MAILBOX, RESULT, SIGNAL, STEP, join
+from raftd.protocol.schema.checkpoint_names import (
+    CANCEL,
+    CHILD,
+    ERROR,
+    MAILBOX,
+    RESULT,
+    SIGNAL,
+    STEP,
+    join,
+)
 from raftd.protocol.schema.policy import Policy, PolicyChange
 from raftd.protocol.schema.replies import Job
 from raftd.protocol.schema.tube_purposes import RECORD_DELAY_S
@@ -137,6 +146,29 @@ def choose_mailbox_operation(
             deleted = o.Delete([job], result, None, "", read)
             return random.choice((continued, continued, deleted, o.DeadLetter([job])))
     return put
+
+
+def vary_checkpoint_operation(
+    random: Random, operation: o.ConnectionOperation, ids: Sequence[int]
+) -> o.ConnectionOperation:
+    """Return `operation`, or a race, a failed try, a kick or a cancellation in its place."""
+    if random.random() < 0.12:
+        return random.choice((o.CancelJobs, o.KickJobs))([random.choice(ids or [0])])
+    if isinstance(operation, o.Checkpoint) and operation.is_imported:
+        return replace(operation, name=random.choice((operation.name, CANCEL)))
+    if not isinstance(operation, o.Release) or operation.until is None:
+        return operation
+    others = random.choice(((), (SIGNAL + "b",), (ERROR + "a", SIGNAL + "é")))
+    child_ids = tuple(id for id in ids[-3:] if random.random() < 0.2)
+    until = replace(operation.until, others=others, child_ids=child_ids)
+    return random.choice(
+        [
+            *[replace(operation, until=until)] * 4,
+            o.Fail(operation.jobs, operation.delay_ms, "a try has failed", until=until),
+            o.Fail(operation.jobs, lacks_room=True),
+            o.Release(operation.jobs, is_unfinished=True),
+        ]
+    )
 
 
 def choose_import(

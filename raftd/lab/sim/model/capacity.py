@@ -31,6 +31,7 @@ from raftd.lab.sim.model.sizes import (
     text_bytes,
     traits_bytes,
 )
+from raftd.lab.sim.model.steps import headroom
 
 LEVEL = 9
 SWEEP_LEVEL = 10
@@ -132,6 +133,7 @@ def admit(model: Model, user: access.User | None, cost: RequestCost, is_started:
         grows = memory + 80 * cost.jobs * bool(depth) + max(0, cost.disk) > 0
         cost.depth = min(8, depth + grows)
         memory += 80 * cost.jobs * bool(cost.depth)
+        depth = max(depth, headroom.find_depth(model, cost.running_job))
     if model.level >= LEVEL:
         size += cost.other
         if refusal := _check_space(model, cost, memory, is_started, depth):
@@ -283,6 +285,9 @@ def _measure(model: Model) -> int:
         other += 120 * (job["state"] == "reserved" and job["lacks room"])
         other += 110 * bool(job["former parent"]) + 110 * bool(job["own expiry"])
         other += 220 * bool(job["dead until"])
+        other += 120 * bool(job["cleanup"]) + 250 * bool(job["place"])
+        if count := len(job["other awaits"]) + len(job["awaited children"]):
+            other += 300 + 90 * count + sum(map(text_bytes, job["other awaits"]))
         other += count_failure_bytes(job) if is_old else 0
     tubes = len(model.tubes())
     groups = [name for table in model.groups.values() for name in table["by name"]]

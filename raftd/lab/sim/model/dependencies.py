@@ -13,6 +13,7 @@ from typing import Any
 from raftd.lab.sim.model import sizes, tracking, tube_expiry
 from raftd.lab.sim.model.auth import users as access
 from raftd.lab.sim.model.auth.users import NOT_FOUND, Key, Refusal
+from raftd.lab.sim.model.steps import headroom
 
 WAITING_MS = 1 << 60
 _WORKFLOW_ENDINGS_LEVEL = 9
@@ -67,8 +68,10 @@ def job_restored(model: Model, job: Job, id: int) -> None:
             job["parent"] = id
 
 
-def check_parent(model: Model, key: Key, id: int) -> Refusal:
-    """Return an error reply unless the session can add a child to the job `id`."""
+def check_parent(model: Model, key: Key, id: int, sender: int) -> Refusal:
+    """Return an error reply unless the running job `sender` can add a child to the job `id`."""
+    if model.jobs.get(id, {}).get("cleanup") and model.jobs.get(sender, {}).get("cancelled"):
+        return [NOT_FOUND]
     is_gone = id <= model.last_id and id not in model.jobs and id not in model.parents
     is_unknown = id not in model.endings or id in model.inherited
     is_abandoned = is_unknown or model.endings[id][1] in ("expired", "removed")
@@ -99,7 +102,7 @@ def is_superseded(model: Model, job: Job) -> bool:
     has_replacement = job["replacement"] in model.jobs and is_waiting(
         model.jobs[job["replacement"]]
     )
-    return has_replacement and model.level >= _WORKFLOW_ENDINGS_LEVEL
+    return has_replacement and not job["cleanup"] and model.level >= _WORKFLOW_ENDINGS_LEVEL
 
 
 def job_ended(model: Model, job: Job, outcome: str) -> None:
@@ -108,21 +111,24 @@ def job_ended(model: Model, job: Job, outcome: str) -> None:
         _end_wait(model, newer)
         if remembers:
             job |= {name: newer[name] for name in ("unique", "unique_until", "until_reserved")}
+    headroom.job_ended(model, job)
     id = job["parent"]
     job |= {"parent": 0, "replacement": job["replacement"] if remembers else 0}
     if id and outcome == "dead" and model.level >= _WORKFLOW_ENDINGS_LEVEL:
         job["former parent"] = id
     if (parent := model.parents.get(id)) is not None:
         parent["outcomes"].append(outcome)
-        if parent["due"] is None and not find_pending(model, id):
+        is_awaited = job["id"] in model.jobs.get(id, {}).get("awaited children", ())
+        if parent["due"] is None and (is_awaited or not find_pending(model, id)):
             parent["due"] = model.now_ms
 
 
 def job_removed(model: Model, job: Job, outcome: str) -> None:
     job_ended(model, job, "removed" if outcome == "dead" else outcome)
     has_children = job["id"] in model.parents and find_pending(model, job["id"])
-    if has_children and (outcome == "cancelled" or sizes.journal_bytes(job)):
-        model.parents[job["id"]]["due"] = model.now_ms if outcome == "cancelled" else None
+    cancels = job["cleanup"] == "children" or (outcome == "cancelled" and not job["cleanup"])
+    if has_children and (cancels or sizes.journal_bytes(job)):
+        model.parents[job["id"]]["due"] = model.now_ms if cancels else None
     else:
         model.parents.pop(job["id"], None)
 
@@ -140,10 +146,14 @@ def wake(model: Model, job: Job) -> None:
 def timer_fired(model: Model, id: int) -> None:
     parent = model.parents[id]
     due_ms, parent["due"] = parent["due"], None
-    if id not in model.jobs:
+    if id not in model.jobs or model.jobs[id]["cleanup"] == "children":
         child = model.jobs.get(parent["children"][parent["cancelled"]])
         parent |= {"cancelled": parent["cancelled"] + 1, "due": model.now_ms}
-        if parent["cancelled"] == len(parent["children"]):
+        if parent["cancelled"] == len(parent["children"]) and id in model.jobs:
+            parent |= {"cancelled": 0, "due": None}
+            model.jobs[id]["cleanup"] = "due"
+            _end_wait(model, model.jobs[id])
+        elif parent["cancelled"] == len(parent["children"]):
             del model.parents[id]
         if child is not None and child["parent"]:
             model.spend(model.cost["eviction"])

@@ -10,6 +10,7 @@ from typing import Any
 
 from raftd.lab.sim.model import budgets, groups, policies, sizes, tracking
 from raftd.lab.sim.model.auth import users
+from raftd.lab.sim.model.steps import headroom
 
 LEVEL = 10
 _ABSENCES_LEVEL = 12
@@ -61,7 +62,11 @@ def postpone(model: Model, job: Job, delay_ms: int, error: str) -> None:
     keep_error(model, job, error)
     model.error_stored(job)
     job["releases"] += 1
-    backoff = {"backoff": [1_000], "factor": 2_000, "longest": 60_000}
+    backoff = {
+        "backoff": [1_000],
+        "factor": 2_000,
+        "longest": headroom.find_longest_delay(model, job),
+    }
     job["delay"] = delay_ms or policies.delay(backoff, job["id"], job["releases"])
     policies.requeue(model, job, job["delay"])
 

@@ -530,6 +530,7 @@ def dead_letter(model: Model, job: Job, reason: str) -> None:
     if not target or not _dead_letter_has_room(model, tube, [job]):
         model.bury(job)
         return
+    tracking.append_checkpoint(model, job, "death", tube.encode())
     _move(model, job, target)
     model.enqueue(job, 0)
     model.dispatch(tube)

@@ -97,7 +97,9 @@ def _put_new(model: Model, key: Key, put: PutFields) -> list[Any]:
     tubes = [tube for tube in tubes if not put.only_existing or tube in model.tubes()]
     if not tubes:
         return [NOT_FOUND]
-    if put.parent and (refusal := dependencies.check_parent(model, key, put.parent)):
+    if put.parent and (
+        refusal := dependencies.check_parent(model, key, put.parent, put.running_job)
+    ):
         return refusal
     cost = RequestCost().add_put(model, put, tubes)
     count = cost.jobs
@@ -382,10 +384,13 @@ def delete_and_put(
     job = model.find_reserved(key, id, token)
     if refusal or job is None:
         return [NOT_AUTHORIZED] if refusal == [NOT_AUTHORIZED] else [_UNCHANGED_JOBS, [id]]
+    if job["cleanup"] and not job["dead_reason"]:
+        model.run_line_command(7, key, id, token)
+        return [_UNCHANGED_JOBS, [id]]
     puts = [PutFields(*fields) for _, *fields in operations]
     heir, cost = None, RequestCost()
     for put in puts:
-        if put.parent and (refusal := dependencies.check_parent(model, key, put.parent)):
+        if put.parent and (refusal := dependencies.check_parent(model, key, put.parent, id)):
             return refusal
         if not put.unique:
             continue
@@ -427,8 +432,10 @@ def delete_and_put(
         job["lacks room"] = True
         return refusal
     if is_forgotten and capacity.find_parent(model, job):
-        model.parents[job["parent"]]["children"].remove(id)
-        model.parents[job["parent"]]["forgotten"] += 1
+        parent = model.parents[job["parent"]]
+        parent["cancelled"] -= id in parent["children"][: parent["cancelled"]]
+        parent["children"].remove(id)
+        parent["forgotten"] += 1
         if result and model.level >= policies.RESULTS_LEVEL:
             model.parents[job["parent"]].setdefault("loss", "result-evicted")
     ids = [

@@ -17,7 +17,6 @@ import msgspec
 from raftd.lab.sim.model import (
     budgets,
     capacity,
-    checkpoints,
     dependencies,
     failures,
     groups,
@@ -33,6 +32,7 @@ from raftd.lab.sim.model import tube_expiry as leases
 from raftd.lab.sim.model.auth import required_rights as rights
 from raftd.lab.sim.model.auth import users as access
 from raftd.lab.sim.model.puts import PutFields
+from raftd.lab.sim.model.steps import checkpoints, headroom
 
 # Tags of payloads, commands and replies (`raftd/protocol/schema/commands.py` and `replies.py`).
 BATCH, OPEN_GATEWAY, CLOSE_GATEWAY, SETTINGS, DISK_SPACE, FEATURES, DIRECTORY, TICK = range(1, 9)
@@ -678,6 +678,8 @@ class Model:
         policies.consume_rate_token(self, job["tube"])
         policies.job_reserved(job)
         tracking.job_reserved(self, job, is_started)
+        if any(other["checkpoints"] or other["awaits"] for other in self.jobs.values()):
+            headroom.job_running(self, job)
         return [RESERVED, job["id"], job["body"], self.last_token]
 
     def _close_gateway(self, node: int) -> None:
@@ -951,6 +953,9 @@ class Model:
             "replacement": 0,
             "checkpoints": {},
             "awaits": "",
+            "other awaits": [],
+            "awaited children": set(),
+            "place": None,
             "suspended": False,
             "state": "new",
             "deadline": 0,
@@ -1120,6 +1125,10 @@ class Model:
             (job["state"] == "reserved" or token) and self.find_reserved(key, id, token) is None
         ):
             return [NOT_FOUND]
+        if job["state"] == "reserved" and tracking.needs_cleanup(job):
+            job["releases"] += 1
+            tracking.end_as_cancelled(self, job)
+            return [DELETED]
         if job["state"] == "reserved":
             job["read signals"], steps = read, checkpoints.find_kept(job)
             if policies.job_finished(self, job, result, unsent, bool(steps)):
@@ -1151,6 +1160,9 @@ class Model:
         job = self.find_reserved(key, id, token)
         if job is None:
             return [NOT_FOUND]
+        if tracking.needs_cleanup(job) and not (is_unfinished or is_snooze or delay_ms or until):
+            self._delete(key, session, id, token)
+            return [RELEASED]
         if until is not None and not checkpoints.suspend(self, job, *until):
             delay_ms = 0
         job["pri"] = job["pri"] if pri is None else pri
@@ -1172,6 +1184,19 @@ class Model:
             self.bury(job)
         return [BURIED]
 
+    def begin_cleanup(self, job: dict[str, Any]) -> None:
+        has_children = bool(dependencies.find_pending(self, job["id"]))
+        job |= {"state": "dequeued", "cancelled": False, "suspended": False}
+        job |= {"cleanup": "children" if has_children else "due", "expires": 0, "expired": False}
+        policies.free_unique_key(job)
+        if attempts := policies.attempts(job):
+            job |= {"ignored_attempts": job["ignored_attempts"] + attempts, "has record": True}
+        if has_children:
+            self.parents[job["id"]]["due"] = self.now_ms
+        else:
+            self.start_ttl(job)
+        self.enqueue(job, has_children * dependencies.WAITING_MS)
+
     def job_stopped(self, job: dict[str, Any]) -> None:
         if job["link_keys"]:
             self.due_links[job["id"]] = job["link_keys"]
@@ -1179,6 +1204,7 @@ class Model:
     def bury(self, job: dict[str, Any]) -> None:
         """Bury a job. Buried jobs are kept in FIFO order."""
         self.job_stopped(job)
+        tracking.append_checkpoint(self, job, "death", job["tube"].encode())
         groups.job_stopped(self, job)
         self._order += 1
         job |= {
@@ -1250,6 +1276,7 @@ class Model:
             self.remove(job, "superseded")
             self.drop_unused_tubes()
             return
+        checkpoints.job_kicked(self, job)
         job["kicks"] += 1
         job["state"] = "dequeued"
         policies.job_kicked(self, job)

@@ -24,7 +24,6 @@ from typing import Any
 
 from raftd.lab.sim.model import (
     capacity,
-    checkpoints,
     dependencies,
     failures,
     groups,
@@ -36,6 +35,7 @@ from raftd.lab.sim.model import (
 )
 from raftd.lab.sim.model.auth import required_rights as rights
 from raftd.lab.sim.model.auth import users as access
+from raftd.lab.sim.model.steps import checkpoints, headroom
 
 # Tags of operations and their replies (docs/reference/protocol.md).
 PUT, RESERVE, SUBSCRIBE, FLOW, CANCEL, DELETE, RELEASE, FAIL, BURY, TOUCH = range(1, 11)
@@ -381,7 +381,7 @@ def _send_reply(model: Model, session: Session, id: int, reply: list[Any]) -> No
 
 def _describe_job(model: Model, job: dict[str, Any]) -> list[Any]:
     is_last = policies.is_last_attempt(model, job)
-    newest_fields = [job["created"], is_last, checkpoints.count_for_delivery(model, job)]
+    newest_fields = [job["created"], is_last, headroom.count_for_delivery(model, job)]
     return [
         job["id"],
         job["token"],
@@ -393,13 +393,15 @@ def _describe_job(model: Model, job: dict[str, Any]) -> list[Any]:
         job["reserves"],
         job["headers"],
         tracking.find_time_limit(model, job),
-        job["cancelled"],
+        job["cancelled"] or tracking.needs_cleanup(job),
         job["group"],
         job["parent"],
         dependencies.describe_children(model, job["id"]),
         policies.find_ttl_left(model, job),
         *(newest_fields if model.level >= _LAST_ATTEMPT_LEVEL else [None] * 3),
         job["traits"],
+        tracking.needs_cleanup(job),
+        headroom.must_pause(model, job),
     ]
 
 
@@ -717,6 +719,7 @@ def _for_each_job(tag: int, change: Any) -> Any:
             if (tag == CANCEL_JOBS and not job["cancelled"])
             or (tag == DELETE and job["state"] != "reserved")
         }
+        unmarked = {id for id, job in named.items() if not job["cleanup"]}
         replies = [
             rights.check_job(model, key, tag, *job) or change(model, key, *job, *args)
             for job in jobs
@@ -727,7 +730,8 @@ def _for_each_job(tag: int, change: Any) -> Any:
             if reply in ([NOT_FOUND], [access.NOT_AUTHORIZED])
         ]
         for job_id, tube in removable.items():
-            if job_id not in model.jobs or model.jobs[job_id]["cancelled"]:
+            job = model.jobs.get(job_id)
+            if job is None or job["cancelled"] or (job["cleanup"] and job_id in unmarked):
                 tracking.count_removal(model, tube, 1, is_bulk=len(jobs) > 1)
         for job in jobs:
             if len(job) > 1 and job[0] in unchanged:
@@ -766,6 +770,13 @@ def _fail(
     can_repeat = policies.policy_field(model, job, "max_attempts") != 1
     if (lacks_room or job["lacks room"]) and can_repeat and model.level >= groups.TURNS_LEVEL:
         failures.postpone(model, job, delay_ms, error)
+        return
+    if until is not None:
+        job["delay"] = delay_ms if checkpoints.suspend(model, job, *until) else 0
+        groups.make_retry(model, job)
+        _keep_failure(model, job, error, traceback)
+        job["releases"] += 1
+        policies.requeue(model, job, job["delay"])
         return
     groups.make_retry(model, job)
     has_backoff = policies.policy_field(model, job, "backoff")

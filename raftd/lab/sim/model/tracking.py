@@ -5,9 +5,10 @@ The data is stored in the job itself (`new_job`). The model remembers the outcom
 
 from __future__ import annotations
 
+import itertools
 from typing import Any
 
-_REQUEST_REPLY, _SESSION_REQUEST, _STOP_NOTICE = 30, 22, 60
+_REQUEST_REPLY, _SESSION_REQUEST, _STOP_NOTICE, _JOURNAL_NOTICE = 30, 22, 60, 96
 #: Feature level from which failures, outcomes and the start of an attempt are recorded.
 LEVEL = 8
 DEPARTURES_LEVEL = 10
@@ -23,6 +24,7 @@ OUTCOMES = {
 }
 NAMES_LEVEL = 11
 _AUDIT_LEVEL = 12
+CLEANUP_LEVEL = 13
 _MAX_FAILURES = 5
 _MAX_FAILURE_LENGTH = 200
 _MAX_TRACEBACK = 4_096
@@ -36,6 +38,7 @@ def new_job(headers: Any = (), time_limit_ms: int = 0) -> Job:
         "headers": [list(header) for header in headers],
         "time_limit": time_limit_ms,
         "cancelled": False,
+        "cleanup": "",  # "children" while those are being cancelled, and then "due"
         "traceback": "",
         "failures": [],
         # The current attempt: its start, the time at which it fails (or 0), and its progress.
@@ -108,9 +111,20 @@ def find_worker(model: Model, job: Job) -> Any:
 
 
 def notify_worker(model: Model, job: Job, reason: str) -> None:
+    _send_notice(model, job, [_STOP_NOTICE, job["id"], job["token"], reason])
+
+
+def report_signal(model: Model, job: Job) -> None:
+    if job["state"] == "reserved" and model.level >= CLEANUP_LEVEL:
+        _send_notice(
+            model, job, [_JOURNAL_NOTICE, job["id"], job["token"], len(job["checkpoints"])]
+        )
+
+
+def _send_notice(model: Model, job: Job, notice: list[Any]) -> None:
     client = _find_client(model, job)
     if client is not None and client["connection"] is not None:
-        reply = [_REQUEST_REPLY, 0, [_STOP_NOTICE, job["id"], job["token"], reason]]
+        reply = [_REQUEST_REPLY, 0, notice]
         model.add_reply(client["connection"], [_SESSION_REQUEST, client["token"], 0], reply)
 
 
@@ -130,22 +144,55 @@ def record_failure(
 # -- cancellations and outcomes -----------------------------------------------------------------
 
 
+def _has_begun(model: Model, job: Job) -> bool:
+    own = [name for name in job["checkpoints"] if not name.startswith(("signal", "mailbox"))]
+    return model.level >= CLEANUP_LEVEL and bool(own or job["awaits"])
+
+
+def append_checkpoint(model: Model, job: Job, kind: str, body: bytes = b"") -> None:
+    """Record a death or a kick in the journal of a job that has begun its steps."""
+    names = (f"{kind}#{number}:" if number > 1 else f"{kind}:" for number in itertools.count(1))
+    if _has_begun(model, job):
+        name = next(name for name in names if name not in job["checkpoints"])
+        job["checkpoints"][name] = [model.now_ms, 0, body]
+
+
+def needs_cleanup(job: Job) -> bool:
+    return bool(job["cleanup"]) and not job["dead_reason"]
+
+
+def _must_clean_up(model: Model, job: Job) -> bool:
+    return _has_begun(model, job) and not job["dead_reason"] and job["state"] != "buried"
+
+
 def cancel(model: Model, job: Job) -> None:
+    if job["cleanup"] and _must_clean_up(model, job):
+        return
+    job["cleanup"] = ""
     was_cancelled, job["cancelled"] = job["cancelled"], True
     if job["state"] != "reserved":
         remove_if_cancelled(model, job, dispatches=model.level < DEPARTURES_LEVEL)
     elif not was_cancelled:
         notify_worker(model, job, "cancelled")
+        if _must_clean_up(model, job):
+            job |= {"unique": "", "unique_until": 0, "until_reserved": False}
 
 
 def remove_if_cancelled(model: Model, job: Job, dispatches: bool = True) -> bool:
     if not job["cancelled"]:
         return False
+    if _must_clean_up(model, job):
+        model.begin_cleanup(job)
+    else:
+        end_as_cancelled(model, job, dispatches)
+    return True
+
+
+def end_as_cancelled(model: Model, job: Job, dispatches: bool = True) -> None:
     model.remove(job, "cancelled")
     if dispatches and job["tube"] in model.policies:
         model.dispatch(job["tube"])
     model.drop_unused_tubes()
-    return True
 
 
 def job_removed(model: Model, job: Job, outcome: str) -> None:

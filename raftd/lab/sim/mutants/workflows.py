@@ -12,6 +12,7 @@ from raftd.lab.sim.mutants.jobs import replace_transition
 from raftd.lab.sim.mutants.registry import disable_rule, mutant
 from raftd.protocol.schema import operations as o
 from raftd.server.jobs import reservations
+from raftd.server.jobs.capacity import headroom
 from raftd.server.jobs.containers.lasting_keys import LastingKeys
 from raftd.server.jobs.containers.side_tables import SideTables
 from raftd.server.jobs.handlers import (
@@ -25,7 +26,6 @@ from raftd.server.jobs.handlers import (
 from raftd.server.jobs.model.group_data import GroupRules
 from raftd.server.jobs.model.job import Job
 from raftd.server.jobs.policies import failures, unique_keys
-from raftd.server.jobs.sessions import waits
 from raftd.server.jobs.state import Queue
 from raftd.server.jobs.workflows import (
     groups,
@@ -36,6 +36,7 @@ from raftd.server.jobs.workflows import (
     turns,
 )
 from raftd.server.jobs.workflows.journals import Journal, Journals
+from raftd.server.jobs.workflows.tables import Workflows
 
 _WORKFLOWS = Focus({"session workflow": 300, "session reserve": 150, "session finish": 100})
 _IMPORTS = Focus({"session import": 100, **_WORKFLOWS.events})
@@ -298,7 +299,7 @@ def _checkpoint_does_not_reset_the_attempts(original: Any) -> Any:
 @mutant("signal does not wake its job", checkpoints, "suspensions", focus=_STEPS)
 @mutant("last child does not wake its parent", parent_closing, "suspensions", focus=_STEPS)
 def _job_is_not_woken(original: Any) -> Any:
-    return SimpleNamespace(wake=lambda queue, job: None)
+    return SimpleNamespace(wake=lambda queue, job: None, signal_stored=lambda queue, job: None)
 
 
 @mutant("signal during an attempt is missed", suspensions, "suspend", focus=_STEPS)
@@ -311,7 +312,7 @@ def _job_waits_for_children_that_have_ended(original: Any) -> Any:
     return lambda queue, job, until: original(queue, job, replace(until, children=False))
 
 
-@mutant("jobs begin their steps at the limit", waits, "JOURNAL_SHARE", focus=_AT_THE_LIMIT)
+@mutant("jobs begin their steps at the limit", headroom, "JOURNAL_SHARE", focus=_AT_THE_LIMIT)
 def _jobs_begin_their_steps_at_the_limit(original: Any) -> Any:
     return 1_000
 
@@ -333,7 +334,7 @@ def _successor_receives_the_read_signals(original: Any) -> Any:
 
 @mutant("mailbox drops its second value", mailboxes, "find_slot", focus=_RUNS)
 def _mailbox_drops_its_second_value(original: Any) -> Any:
-    return lambda journal, name, is_mailbox: original(journal, name, False)
+    return lambda journal, name, is_mailbox, awaits=(): original(journal, name, False, awaits)
 
 
 @mutant("successor forgets the keys of signals", mailboxes, "to_idempotency_key", focus=_RUNS)
@@ -359,3 +360,44 @@ def _lasting_key_never_expires(original: Any) -> Any:
 @mutant("result loses its kept steps", step_values, "find_kept", focus=_RUNS)
 def _result_loses_its_kept_steps(original: Any) -> Any:
     return lambda journal: {}
+
+
+@mutant("awaited child does not wake its parent", suspensions, "Race", focus=_STEPS)
+def _awaited_child_does_not_wake_its_parent(original: Any) -> Any:
+    return lambda others, child_ids: original(others, tuple(-id for id in child_ids))
+
+
+@mutant("failed try counts as an attempt", operation_table, "TRANSITIONS", focus=_STEPS)
+def _failed_try_counts_as_an_attempt(original: Any) -> Any:
+    def fail(original: Any, queue: Queue, session: Any, fail: o.Fail) -> Any:
+        return original(queue, session, replace(fail, until=None))
+
+    return replace_transition(original, fail, o.Fail)
+
+
+disable_rule("worker misses checkpoints, deaths and kicks", "reports_checkpoints", _STEPS)
+
+# -- cleanups and the memory limit --------------------------------------------------------------
+
+_FINAL = Focus({"session put": 5})
+
+disable_rule("cancelled workflow is removed", "cleans_up", _FINAL)
+disable_rule("all workflows grow at the limit", "favors_workflows", _FINAL)
+
+
+@mutant("stopping worker ends a cleanup", operation_table, "TRANSITIONS", focus=_FINAL)
+def _stopping_worker_ends_a_cleanup(original: Any) -> Any:
+    def release(original: Any, queue: Queue, session: Any, release: o.Release) -> Any:
+        return original(queue, session, replace(release, is_unfinished=False))
+
+    return replace_transition(original, release, o.Release)
+
+
+@mutant("no workflow is favored", headroom, "_MAX_FAVORED", focus=_FINAL)
+def _no_workflow_is_favored(original: Any) -> Any:
+    return 0
+
+
+@mutant("children of workflows wait at the limit", Workflows, "find_spawner", focus=_FINAL)
+def _children_of_workflows_wait_at_the_limit(original: Any) -> Any:
+    return lambda self, id: None

@@ -77,10 +77,15 @@ def record_removals(
     Unless `is_bulk`, only add them to a recent record, because the last request of a command can
     name a single job. The frameworks routinely remove their own data, which is not recorded.
     """
-    cancelled = queue.tracking.cancelled
+    cancelled, cleanups = queue.tracking.cancelled, queue.workflows.cleanups
     tubes = {job.id: job.tube.name for job in jobs if job.id not in cancelled}
+    unmarked = {id for id in tubes if id not in cleanups}
     yield
-    counts = Counter(tube for id, tube in tubes.items() if id not in queue.jobs or id in cancelled)
+    counts = Counter(
+        tube
+        for id, tube in tubes.items()
+        if id not in queue.jobs or id in cancelled or (id in cleanups and id in unmarked)
+    )
     removed = {tube: count for tube, count in counts.items() if not is_internal(tube)}
     if len(removed) > MAX_RECORDED_TUBES:
         removed = {g.ALL_TUBES: sum(removed.values())}

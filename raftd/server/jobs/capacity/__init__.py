@@ -26,7 +26,8 @@ nodes make the same decisions:
    from the user who holds the most of it.
 
 For jobs, read `sizes.py`, `allowances.py` and `memory_estimate.py`, then `request_costs.py`,
-`admission.py` and `depths.py`. `memory_and_disk_limits.py` tracks whether space is low.
+`admission.py`, `depths.py` and `headroom.py`. `memory_and_disk_limits.py` tracks whether space is
+low.
 
 For kept data, `kept_data.py` records owners and ages, `budgets.py` computes the budgets, and
 `eviction.py` enforces them when `upkeep.py` ends an entry. `abandoned_sets.py` finds the result

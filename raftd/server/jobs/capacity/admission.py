@@ -10,7 +10,7 @@ from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.operations import Put
 from raftd.server.jobs.auth import quotas
 from raftd.server.jobs.auth.users import User
-from raftd.server.jobs.capacity import allowances, depths, released_clients
+from raftd.server.jobs.capacity import allowances, depths, headroom, released_clients
 from raftd.server.jobs.capacity.request_costs import Cost, Rejection
 from raftd.server.jobs.levels import old_limits
 from raftd.server.jobs.model.session import AnySession
@@ -144,6 +144,7 @@ def admit(
             depth = queue.workflows.depths.get(running_job) or 0
             cost.depth = depths.choose(cost, depth)
             memory_bytes = cost.total_memory_bytes
+            depth = max(depth, headroom.find_depth(queue, running_job))
         if rejection := _check_space(queue, cost, is_started, depth, is_trial=bulk is not None):
             return rejection
     if bulk is not None:

@@ -89,6 +89,11 @@ RECORDED_CHECKPOINT = 250
 LASTING_KEY = 620
 RESULT_EXTRAS = 380
 KEPT_STEP = 220
+#: The further waits of a job, each of them, the mark of a cleanup, and the place of a favored job.
+RACE = 300
+RACE_WAIT = 90
+CLEANUP = 120
+FAVORED = 250
 
 
 def of_body(size_bytes: int) -> int:

@@ -11,10 +11,10 @@ from raftd.common.limits import MAX_JOURNAL_BYTES
 from raftd.protocol.schema import checkpoint_names as names
 from raftd.protocol.schema import operations as o
 from raftd.protocol.schema import replies as r
-from raftd.protocol.schema.checkpoint_names import KEEP, MAILBOX, SIGNAL, STEP
+from raftd.protocol.schema.checkpoint_names import CANCEL, KEEP, MAILBOX, SIGNAL, STEP
 from raftd.protocol.schema.users import Right
 from raftd.server.jobs.auth import permissions
-from raftd.server.jobs.capacity import admission, depths, sizes
+from raftd.server.jobs.capacity import admission, depths, headroom, sizes
 from raftd.server.jobs.capacity.request_costs import Cost, Rejection
 from raftd.server.jobs.containers.idempotency_keys import KeyUse
 from raftd.server.jobs.handlers import puts
@@ -41,10 +41,12 @@ def checkpoint(queue: Queue, session: AnySession, operation: o.Checkpoint) -> r.
         job = permissions.find_reserved_job(queue, session, *operation.job)
     if not isinstance(job, Job):
         return job
+    if not operation.is_imported:
+        headroom.job_running(queue, job)
     name, body, cost, child_id = operation.name, operation.body, Cost(), 0
     if (stored := _find_journal(queue, job).checkpoints.get(name)) is not None:
         is_same = operation.child is None and stored.body == body
-        return r.Checkpointed(is_same, 0, queue.is_last_attempt(job))
+        return _to_reply(queue, job, is_same)
     if operation.child is not None:
         put, child_id = replace(operation.child, parent=job.id), queue.last_id + 1
         cost.add_put(queue, put, (put.tube,))
@@ -66,7 +68,17 @@ def checkpoint(queue: Queue, session: AnySession, operation: o.Checkpoint) -> r.
         puts.insert_jobs(queue, session, queue.tube(put.tube), put)
     if operation.resets_attempts and queue.attempts(job):  # the next step has its own attempts
         queue.edit_policy_record(job).ignored_attempts = job.failures
-    return r.Checkpointed(True, child_id, queue.is_last_attempt(job))
+    if operation.is_imported and name == CANCEL:
+        queue.workflows.cleanups[job.id] = False
+    return _to_reply(queue, job, True, child_id, queue.workflows.journals.count_checkpoints(job.id))
+
+
+def _to_reply(
+    queue: Queue, job: Job, is_stored: bool, child: int = 0, count: int = 0
+) -> r.Checkpointed:
+    count = count if queue.rules.reports_checkpoints else 0
+    is_last = queue.is_last_attempt(job)
+    return r.Checkpointed(is_stored, child, is_last, count, headroom.must_pause(queue, job))
 
 
 def signal(queue: Queue, session: AnySession, operation: o.Signal) -> r.OperationReply:
@@ -99,19 +111,20 @@ def signal(queue: Queue, session: AnySession, operation: o.Signal) -> r.Operatio
 def _add_signal(queue: Queue, session: AnySession, job: Job, signal: o.Signal) -> r.OperationReply:
     journal, mark, body = _find_journal(queue, job), MAILBOX + signal.name, signal.body
     is_mailbox = signal.repeats or mark in journal.checkpoints
-    name = mailboxes.find_slot(journal, signal.name, is_mailbox)
+    awaits = queue.workflows.list_awaited(job.id)
+    name = mailboxes.find_slot(journal, signal.name, is_mailbox, awaits)
     if (stored := journal.checkpoints.get(name)) is not None:
         return r.Checkpointed(stored.body == body)
     if is_mailbox and not body:
         return r.Checkpointed(False)
     # An awaited signal lets started work finish. Any other signal is new work, like a put.
-    is_awaited = name in journal.all_awaits
+    is_awaited = name in awaits
     if is_mailbox and not is_awaited and journal.size_bytes + len(body) > _MAX_BACKLOG_BYTES:
         return r.JobTooBig()
     value, cost = StoredCheckpoint(queue.now_ms, 0, body), Cost(jobs=int(not is_awaited))
     if rejection := _store(queue, session, job, name, value, cost, is_awaited, mark * is_mailbox):
         return rejection
-    suspensions.wake(queue, job)
+    suspensions.signal_stored(queue, job)
     return r.Checkpointed(True)
 
 

@@ -93,6 +93,9 @@ def complete(
     read: o.ReadSignals | None = None,
 ) -> None:
     """Remove a run of reserved jobs as done. Either all their `results` are empty, or none is."""
+    if queue.workflows.cleanups.count and queue.needs_cleanup(jobs[0]):
+        _end_cleanup(queue, session, jobs[0])
+        return
     tube, has_kept_data = jobs[0].tube, queue.rules.has_kept_data
     owner, completions = "", None
     if queue.access.is_enabled and has_kept_data:
@@ -115,6 +118,16 @@ def complete(
         reservations.reservation_ended(queue, tube)
     if not tube.jobs:
         queue.drop_if_unused(tube)
+
+
+def _end_cleanup(queue: Queue, session: AnySession, job: Job) -> None:
+    """Remove a reserved job that has cleaned up, or whose worker cannot do so."""
+    reservations.end_reservations(queue, [job])
+    queue.edit_activity(job).releases += 1  # the attempt has not failed
+    placement.report_event(queue, job, JobEventKind.RELEASED, session.key)
+    placement.discard(queue, job, Departure.CANCELLED)
+    reservations.reservation_ended(queue, job.tube)
+    queue.drop_if_unused(job.tube)
 
 
 def _keep_results(
@@ -222,6 +235,9 @@ def release(
     job = permissions.find_reserved_job(queue, session, id, token)
     if not isinstance(job, Job):
         return job
+    if queue.needs_cleanup(job) and not (is_unfinished or is_snooze or delay_ms or until):
+        _end_cleanup(queue, session, job)
+        return r.Released()
     if until is not None and not suspensions.suspend(queue, job, until):
         delay_ms = 0
     job.pri = job.pri if pri is None else pri
@@ -252,8 +268,11 @@ def fail(
     if not isinstance(job, Job):
         return job
     owner = permissions.identity(queue, session)
-    report = Report(error, traceback, delay_ms, unless_backoff, default_backoff, session.key, owner)
     cause = failures.find_reported_cause(queue, job, lacks_room)
+    if until is not None and cause is Cause.FAILED:
+        cause = Cause.STEP_FAILED
+        delay_ms = delay_ms if suspensions.suspend(queue, job, until) else 0
+    report = Report(error, traceback, delay_ms, unless_backoff, default_backoff, session.key, owner)
     failures.end_attempt(queue, job, queue.holder(job), cause, report)
     return r.Released()
 
@@ -356,6 +375,7 @@ def _kick(queue: Queue, session: AnySession, job: Job) -> None:
         # If the job stayed buried, it would stop each kick of the jobs behind it.
         placement.discard_queued(queue, job, Departure.SUPERSEDED)
         return
+    suspensions.job_kicked(queue, job)
     reservations.dequeue(queue, [job])
     queue.edit_activity(job).kicks += 1
     records.job_kicked(queue, job)

@@ -70,7 +70,7 @@ def timer_fired(queue: Queue, id: int, due_ms: int) -> None:
         parents_and_replacements.restart_period(queue, id, parent.find_period_ms(job.created_ms))
         return
     parents_and_replacements.set_timer(queue, id, None)
-    if job is None:
+    if job is None or queue.workflows.cleanups.get(id):
         _cancel_next_child(queue, id)
     elif parent.is_open:
         queue.policies.expired += 1
@@ -87,6 +87,9 @@ def _cancel_next_child(queue: Queue, id: int) -> None:
     parent.cancelled_up_to += 1
     if parent.cancelled_up_to < len(parent.children):
         parents_and_replacements.set_timer(queue, id, queue.now_ms)  # other due timers fire first
+    elif id in queue.jobs:  # its cleanup can begin
+        parent.cancelled_up_to, queue.workflows.cleanups[id] = 0, False
+        parents_and_replacements.end_wait(queue, queue.jobs[id])
     else:
         parents_and_replacements.drop_parent(queue, id)
     if child in queue.workflows.parent_ids:

@@ -90,7 +90,7 @@ def _put_new(queue: Queue, session: AnySession, put: o.Put) -> r.OperationReply:
     names = put.tubes
     if put.only_existing and not (names := tuple(name for name in names if name in queue.tubes)):
         return r.NotFound()
-    if put.parent and (refusal := check_parent(queue, session, put.parent)):
+    if put.parent and (refusal := check_parent(queue, session, put.parent, put.running_job)):
         return refusal
     cost = request_costs.of_put(queue, put, names)
     count = cost.jobs
@@ -128,8 +128,13 @@ def _put_new(queue: Queue, session: AnySession, put: o.Put) -> r.OperationReply:
     return r.InsertedMany(first_id, count, False)
 
 
-def check_parent(queue: Queue, session: AnySession, id: int) -> Refusal | None:
-    """Return an error reply unless the session can add children to the job `id`."""
+def check_parent(queue: Queue, session: AnySession, id: int, sender: int) -> Refusal | None:
+    """Return an error reply unless the session can add children to the job `id`.
+
+    `sender` is the running job that adds them, or 0.
+    """
+    if id in queue.workflows.cleanups and sender in queue.tracking.cancelled:
+        return r.NotFound()  # they would escape the cancellation
     job = parent_closing.find_parent(queue, session, id)
     if isinstance(job, Job):
         # A job that has put its children while it ran does not wait like other parents.

@@ -31,9 +31,12 @@ def delete_and_put(queue: Queue, session: AnySession, step: o.DeleteAndPut) -> r
     job = permissions.find_reserved_job(queue, session, *step.job)
     if not isinstance(job, Job):
         return r.UnchangedJobs([step.job[0]]) if type(job) is r.NotFound else job
+    if queue.needs_cleanup(job):  # a cancelled job has no successors
+        job_operations.delete(queue, session, *step.job)
+        return r.UnchangedJobs([job.id])
     heir, cost, lasting = None, Cost(), queue.policies.lasting
     for put in step.puts:
-        if put.parent and (refusal := puts.check_parent(queue, session, put.parent)):
+        if put.parent and (refusal := puts.check_parent(queue, session, put.parent, job.id)):
             return refusal
         if put.unique is None:
             continue

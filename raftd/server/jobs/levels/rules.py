@@ -139,6 +139,12 @@ class Rules(Struct, frozen=True):
 
     #: A result is kept unless the tube's policy discards it, and the cause of its loss is recorded.
     keeps_results: Annotated[bool, Since(13)]
+    #: A worker learns of each new checkpoint, and a journal records deaths and kicks.
+    reports_checkpoints: Annotated[bool, Since(13)]
+    #: A job that is cancelled after its steps have begun runs again, to clean up.
+    cleans_up: Annotated[bool, Since(13)]
+    #: At the memory limit, workflows pause between their steps, so that a few can finish.
+    favors_workflows: Annotated[bool, Since(13)]
 
 
 @cache

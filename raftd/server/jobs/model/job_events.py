@@ -31,6 +31,7 @@ class JobEventKind(StrEnum):
     MOVED = "moved"  # a dead letter or buried job was moved to another tube
     DROPPED = "dropped"  # removed from a full tube
     CANCELLED = "cancelled"  # removed because it was cancelled
+    CLEANUP = "cleaning-up"  # cancelled after its steps had begun, and queued again
     REPLACED = "replaced"  # by a put with the same unique key
     SUPERSEDED = "superseded"  # removed instead of a retry, because it has a replacement
     RESTORED = "put-back"  # restored: the reply to the delete could not be sent

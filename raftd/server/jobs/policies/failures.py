@@ -24,6 +24,7 @@ from raftd.common.limits import (
 from raftd.protocol.schema.policy import NO_POLICY
 from raftd.server.jobs import reservations
 from raftd.server.jobs.auth import permissions
+from raftd.server.jobs.capacity import headroom
 from raftd.server.jobs.levels import old_limits
 from raftd.server.jobs.model.job import Job, SessionKey
 from raftd.server.jobs.model.job_events import JobEventKind
@@ -42,6 +43,7 @@ class Cause(Enum):
     SNOOZED = auto()  # the handler asked for another attempt
     NO_ROOM = auto()  # the handler reported an error, because its next step lacked space or quota
     FAILED = auto()  # the handler reported an error
+    STEP_FAILED = auto()  # likewise, but the step counts its own tries, and the job is suspended
     REJECTED = auto()  # the handler declared the job dead
     STOPPED = auto()  # the worker or its node shut down gracefully
     DISCONNECTED = auto()  # the worker's connection closed, or its session expired
@@ -72,6 +74,7 @@ _EVENTS = {
 _DEFAULT_EVENTS = (JobEventKind.FAILED, JobEventKind.RELEASED)
 #: The causes that beanstalkd also detects. It requeues the job immediately.
 _BEANSTALKD_CAUSES = (Cause.DISCONNECTED, Cause.TIME_TO_RUN)
+_REPORTED_CAUSES = (Cause.FAILED, Cause.STEP_FAILED, Cause.REJECTED)
 _POSTPONING_CAUSES = (Cause.SNOOZED, Cause.NO_ROOM)
 
 
@@ -119,13 +122,18 @@ def end_attempt(
     owner = report.owner
     if not owner and holder is not None:
         owner = holder.owner if holder.is_closed else permissions.identity(queue, holder)
-    if queue.rules.unifies_failures and cause not in (Cause.FAILED, Cause.REJECTED):
+    if queue.rules.unifies_failures and cause not in _REPORTED_CAUSES:
         queue.work_units += queue.costs.eviction  # no command has paid for storing this failure
     record_failure(queue, job, worker, report.error, report.traceback)
     has_error = queue.rules.unifies_failures or cause not in _BEANSTALKD_CAUSES
     store_error(queue, job.id, owner, report.error if has_error else "")
     if cause is Cause.REJECTED:
         retries.last_attempt_failed(queue, job, "rejected", failure_event, report.sender)
+        return
+    if cause is Cause.STEP_FAILED:
+        job.activity.releases += 1
+        job.activity.delay_ms = report.delay_ms
+        retries.requeue(queue, job, report.delay_ms, failure_event, report.sender)
         return
     delay_ms = 0 if is_as_in_beanstalkd else _choose_delay_ms(queue, job, report, present_ms)
     if delay_ms or cause is Cause.FAILED:
@@ -138,7 +146,10 @@ def _postpone(queue: Queue, job: Job, report: Report) -> Report:
     records.exempt_from_tube_ttl(queue, job)
     store_error(queue, job.id, report.owner, report.error)
     count = job.activity.releases + 1
-    delay_ms = report.delay_ms or retries.backoff_ms(retries.NO_ROOM_BACKOFF, job.id, count)
+    backoff = retries.NO_ROOM_BACKOFF
+    if max_ms := headroom.find_max_delay_ms(queue, job):
+        backoff = replace(backoff, backoff_max_ms=min(max_ms, backoff.backoff_max_ms))
+    delay_ms = report.delay_ms or retries.backoff_ms(backoff, job.id, count)
     job.activity.delay_ms = delay_ms
     return report._replace(delay_ms=delay_ms)
 
@@ -155,7 +166,7 @@ def find_reported_cause(queue: Queue, job: Job, lacks_room: bool) -> Cause:
 def _is_failure(queue: Queue, job: Job, holder: AnySession | None, cause: Cause) -> bool:
     if cause is Cause.RELEASED or cause is Cause.STOPPED or cause in _POSTPONING_CAUSES:
         return False
-    if cause is Cause.FAILED or cause is Cause.REJECTED:
+    if cause in _REPORTED_CAUSES:
         return True
     if not queue.rules.unifies_failures:
         return cause is Cause.TIME_LIMIT or not waits.is_prefetched(queue, job)

@@ -152,6 +152,7 @@ def dead_letter_job(queue: Queue, job: Job, reason: DeadReason) -> None:
     if not target or not _make_dead_letter_room(queue, tube, [job]):
         placement.make_buried(queue, job, JobEventKind.DEAD, None)
         return
+    placement.record_death(queue, job)
     records.move_job(queue, job, queue.tube(target))
     placement.make_ready(queue, job, JobEventKind.DEAD, None)
     reservations.dispatch(queue, tube)  # the concurrency limit may permit another reservation

@@ -13,20 +13,23 @@ effect needs a case here, and its jobs in `tests/packages/server/jobs/test_runs.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import islice
+from itertools import islice, takewhile
 
 from raftd.protocol.schema.operations import JobAndToken
 from raftd.server.jobs.auth import permissions
+from raftd.server.jobs.capacity import headroom
 from raftd.server.jobs.model.job import Job
 from raftd.server.jobs.model.session import AnySession, Wait
 from raftd.server.jobs.state import Queue
 
 
-def find_ready(job: Job, max_jobs: int) -> Iterable[Job]:
+def find_ready(queue: Queue, job: Job, max_jobs: int) -> Iterable[Job]:
     """Return `job`, which its tube delivers next, and the jobs that can be reserved with it."""
     tube, policy = job.tube, job.tube.policy
     # Groups and retries take turns, so each reservation determines the next job.
     if tube.groups is not None or tube.retries is not None or (policy is not None and policy.rate):
+        return (job,)
+    if headroom.is_tight(queue):  # each reservation can change which jobs are favored
         return (job,)
     if policy is not None and policy.concurrency:
         max_jobs = min(max_jobs, policy.concurrency - tube.reserved)
@@ -56,6 +59,8 @@ def find_completable(
     if can_deliver or tube.dead:  # a dead job has an outcome of its own
         return [job]
     jobs = permissions.find_alike(queue, session, job, held, start)
+    if (cleanups := queue.workflows.cleanups).count:  # so has a job that has cleaned up
+        jobs = list(takewhile(lambda each: each.id not in cleanups, jobs)) or [job]
     if queue.workflows.parents.count:  # no result is pinned for a parent that has been removed
         for count, each in enumerate(jobs, 1):
             if each.id in queue.workflows.parents:

@@ -42,7 +42,7 @@ def reserve(
         if job is None:
             break
         max_jobs = count - len(reserved) if len(tubes) == 1 else 1
-        run = runs.find_ready(job, max_jobs) if max_jobs > 1 else (job,)
+        run = runs.find_ready(queue, job, max_jobs) if max_jobs > 1 else (job,)
         jobs, sizes = waits.measure_deliveries(queue, run, MAX_DELIVERED_BYTES - size_bytes)
         reservations.reserve(queue, session, jobs)
         if takes_turns:

@@ -13,7 +13,7 @@ from raftd.common.limits import MAX_SESSION_TUBES
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.users import Right
 from raftd.server.jobs.auth import permissions
-from raftd.server.jobs.capacity.allowances import JOURNAL_SHARE, share_of
+from raftd.server.jobs.capacity import headroom
 from raftd.server.jobs.capacity.sizes import header_bytes
 from raftd.server.jobs.containers.timers import Kind
 from raftd.server.jobs.model.job import Job, JobState
@@ -32,6 +32,7 @@ def describe_job(queue: Queue, job: Job) -> r.Job:
     tracking, workflows, policy = queue.tracking, queue.workflows, job.tube.policy
     has_details = tracking.details.count
     is_known = queue.rules.describes_attempts
+    needs_cleanup = workflows.cleanups.count > 0 and queue.needs_cleanup(job)
     return r.Job(
         job.id,
         job.token,
@@ -43,7 +44,7 @@ def describe_job(queue: Queue, job: Job) -> r.Job:
         job.activity.reserves,
         tracking.find_details(job.id).headers if has_details else (),
         attempts.find_time_limit_ms(queue, job) if has_details or policy is not None else 0,
-        job.id in tracking.cancelled,
+        needs_cleanup or job.id in tracking.cancelled,
         workflows.find_group_name(job.id) if job.tube.groups is not None else "",
         workflows.parent_ids.get(job.id) or 0 if workflows.parent_ids.count else 0,
         workflows.describe_children(job.id) if workflows.parents.count else None,
@@ -52,18 +53,17 @@ def describe_job(queue: Queue, job: Job) -> r.Job:
         queue.is_last_attempt(job) if is_known else None,
         _count_checkpoints(queue, job) if queue.rules.has_checkpoints else None,
         tracking.traits.get(job.id) or b"" if tracking.traits.count else b"",
+        needs_cleanup,
+        workflows.journals.count > 0 and headroom.must_pause(queue, job),
     )
 
 
 def _count_checkpoints(queue: Queue, job: Job) -> int | None:
     """Return None if the job must not begin its steps, so that those that have begun can finish."""
-    journals, limit_bytes = queue.workflows.journals, queue.space.limit_bytes
+    journals = queue.workflows.journals
     if not journals.count:
         return 0
-    if (journal := journals.get(job.id)) is not None:
-        return len(journal.checkpoints)
-    is_full = 0 < limit_bytes < queue.usage.stored_bytes
-    return None if is_full and journals.size_bytes > share_of(limit_bytes, JOURNAL_SHARE) else 0
+    return journals.count_checkpoints(job.id) if headroom.may_begin(queue, job) else None
 
 
 def measure_deliveries(

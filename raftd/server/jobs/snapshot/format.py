@@ -31,7 +31,7 @@ from raftd.server.jobs.model.tube import Lease
 from raftd.server.jobs.policies.retained_results import FinishedJob, ResultExtras
 from raftd.server.jobs.tracking.departures import Departure, Ending, ResultLoss
 from raftd.server.jobs.tracking.job_details import AttemptState, JobDetails
-from raftd.server.jobs.workflows.journals import Journal
+from raftd.server.jobs.workflows.journals import Journal, Race
 
 
 class Piece(
@@ -643,6 +643,33 @@ class JournalsPiece(Piece, frozen=True, tag=86):
     rows: list[tuple[int, Journal]]
 
 
+class RacesPiece(Piece, frozen=True, tag=110):
+    """The further waits of jobs: (job, waits)."""
+
+    since = 13
+    table = "workflows.races"
+
+    rows: list[tuple[int, Race]]
+
+
+class CleanupsPiece(Piece, frozen=True, tag=111):
+    """The jobs that clean up: (job, whether its children are being cancelled)."""
+
+    since = 13
+    table = "workflows.cleanups"
+
+    rows: list[tuple[int, bool]]
+
+
+class FavoredPiece(Piece, frozen=True, tag=112):
+    """The jobs that are favored at the memory limit: (job, (place, time of its last run))."""
+
+    since = 13
+    table = "workflows.favored"
+
+    rows: list[tuple[int, tuple[int, int]]]
+
+
 class SpacePiece(Piece, frozen=True, tag=53):
     """The limits, the numbers of evictions, and the fields that belong to no single item."""
 
@@ -766,6 +793,9 @@ SideTablePiece = (
     | DepthsPiece
     | DeadExpiriesPiece
     | JournalsPiece
+    | RacesPiece
+    | CleanupsPiece
+    | FavoredPiece
     | TraitsPiece
 )
 CapacityPiece = (

@@ -91,10 +91,14 @@ def reservation_ended(queue: Queue, job: Job) -> None:
 
 
 def notify_worker(queue: Queue, job: Job, reason: r.StopReason) -> None:
-    """Send a `StopNotice` to the client session that has reserved `job`, if any."""
+    send_notice(queue, job, r.StopNotice(job.id, job.token, reason))
+
+
+def send_notice(queue: Queue, job: Job, notice: r.StopNotice | r.JournalNotice) -> None:
+    """Send a notice to the client session that has reserved `job`, if any."""
     holder = queue.holder(job)
     if isinstance(holder, ClientSession) and holder.holds(job):
-        queue.send_reply(holder, r.RequestReply(0, r.StopNotice(job.id, job.token, reason)))
+        queue.send_reply(holder, r.RequestReply(0, notice))
 
 
 def find_worker(queue: Queue, job: Job) -> str:

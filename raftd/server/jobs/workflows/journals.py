@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
+from raftd.protocol.schema import checkpoint_names as names
 from raftd.server.jobs.capacity import sizes
 from raftd.server.jobs.containers.side_tables import SideTable
 from raftd.server.jobs.model.job import Job, JobState
@@ -40,9 +41,18 @@ class Journal(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     token: int = 0
     awaits: str = ""
 
-    @property
-    def all_awaits(self) -> tuple[str, ...]:
-        return (self.awaits,)
+
+class Race(NamedTuple):
+    """The rest of a job's last wait: the other names that it awaits, and single children."""
+
+    others: tuple[str, ...]
+    child_ids: tuple[int, ...]
+
+
+class Races(SideTable[Race]):
+    def measure(self, row: Race) -> tuple[int, int]:
+        size_bytes = sizes.RACE + sizes.RACE_WAIT * (len(row.others) + len(row.child_ids))
+        return size_bytes + sum(map(sizes.text_bytes, row.others)), 0
 
 
 def measure_checkpoint(name: str, body: bytes) -> int:
@@ -69,6 +79,21 @@ class Journals(SideTable[Journal]):
         journal.size_bytes += len(body) - len(journal.checkpoints[name].body)
         journal.checkpoints[name] = journal.checkpoints[name]._replace(body=body)
         self[id] = journal
+
+    def append_event(self, id: int, prefix: str, time_ms: int, body: bytes = b"") -> None:
+        """Add a checkpoint of the cluster's own, with the next free number of `prefix`."""
+        use = 1
+        while (name := names.join(prefix, "", use)) in self[id].checkpoints:
+            use += 1
+        self.add_checkpoint(id, name, StoredCheckpoint(time_ms, 0, body))
+
+    def has_begun(self, id: int) -> bool:
+        """Return whether a job has waited, or has stored more than it has received."""
+        if (journal := self.get(id)) is None:
+            return False
+        return bool(journal.awaits) or not all(
+            name.startswith(names.RECEIVED) for name in reversed(journal.checkpoints)
+        )
 
     def record_wait(self, job: Job, name: str) -> Journal:
         """Record that the current reservation of `job` ends with a wait for `name`."""

@@ -16,7 +16,7 @@ from raftd.protocol.schema.operations import ReadSignals, Signal
 from raftd.server.jobs.workflows.journals import Journal, StoredCheckpoint
 
 
-def find_slot(journal: Journal, name: str, is_mailbox: bool) -> str:
+def find_slot(journal: Journal, name: str, is_mailbox: bool, awaits: tuple[str, ...] = ()) -> str:
     """Return the checkpoint for the next signal `name`. Only that of a mailbox is always free."""
     stored = journal.checkpoints
     if is_mailbox:  # a search needs no counter in the state
@@ -24,7 +24,7 @@ def find_slot(journal: Journal, name: str, is_mailbox: bool) -> str:
         taken = bisect_left(uses, True, key=lambda use: names.join(SIGNAL, name, use) not in stored)
         slots = (names.join(SIGNAL, name, use) for use in count(taken + 1))
         return next(slot for slot in slots if slot not in stored)
-    for prefix, awaited, use, _ in map(names.parse, journal.all_awaits):
+    for prefix, awaited, use, _ in map(names.parse, awaits):
         if (prefix, awaited) == (DEADLINE, name):  # a sleep, whose name can repeat
             return names.join(SIGNAL, name, use)
     return SIGNAL + name

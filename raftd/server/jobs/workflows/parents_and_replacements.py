@@ -62,7 +62,8 @@ def forget_child(queue: Queue, job: Job) -> None:
     """
     if id := find_result_reader(queue, job):  # the admission can have evicted the parent
         parent = queue.workflows.parents[id]
-        del parent.children[bisect_left(parent.children, job.id)]
+        del parent.children[index := bisect_left(parent.children, job.id)]
+        parent.cancelled_up_to -= index < parent.cancelled_up_to
         parent.forgotten += 1
         queue.workflows.child_count -= 1
 
@@ -137,8 +138,10 @@ def is_superseded(queue: Queue, job: Job) -> bool:
     """Return whether a newer job with the same unique key is waiting to replace `job`.
 
     If so, the newer job runs instead of another attempt of `job`. At older feature levels, return
-    False.
+    False. A replacement also waits for a cleanup.
     """
+    if job.id in queue.workflows.cleanups:
+        return False
     replacement = queue.jobs.get(queue.workflows.replacements.get(job.id, 0))
     return queue.rules.supersedes_retries and replacement is not None and replacement.is_waiting
 
@@ -166,8 +169,8 @@ def job_ended(queue: Queue, job: Job, outcome: JobOutcome) -> None:
     """Update the jobs that wait for `job`, which has died or is being removed.
 
     A job that waits to replace it stops waiting. Its parent counts the `outcome`. If the parent is
-    closed and has no other pending child, a timer is set that makes it ready. The parent counts
-    each child once, even if it first dies and is removed later.
+    closed and has no other pending child, or awaits this one, a timer is set that makes it ready.
+    The parent counts each child once, even if it first dies and is removed later.
 
     A dead job can be revived, so it remembers its parent (from feature level 9) and its replacement
     (from level 11).
@@ -182,6 +185,8 @@ def job_ended(queue: Queue, job: Job, outcome: JobOutcome) -> None:
         if can_return:
             unique_keys.copy_key(queue, replacement, job)
         end_wait(queue, replacement)
+    if workflows.favored.count:
+        workflows.return_place(job.id, queue.now_ms)
     parent_id = workflows.parent_ids.get(job.id)
     if parent_id is None:
         return
@@ -191,7 +196,8 @@ def job_ended(queue: Queue, job: Job, outcome: JobOutcome) -> None:
     parent = workflows.parents.get(parent_id)
     if parent is not None:
         parent.outcomes[outcome] = parent.outcomes.get(outcome, 0) + 1
-        if parent.timer_ms is None and not parent.pending:
+        race = workflows.races.get(parent_id)
+        if parent.timer_ms is None and (not parent.pending or (race and job.id in race.child_ids)):
             set_timer(queue, parent_id, queue.now_ms)
 
 
@@ -210,7 +216,8 @@ def job_removed(queue: Queue, job: Job, outcome: JobOutcome) -> None:
     if parent is None:
         return
     queue.policies.finished.parent_removed(job.id)
-    if outcome == "cancelled" and parent.pending:
+    is_cancelling = queue.workflows.cleanups.get(job.id)  # the children of a cleanup continue
+    if (outcome == "cancelled" if is_cancelling is None else is_cancelling) and parent.pending:
         set_timer(queue, job.id, queue.now_ms)
     elif parent.pending and job.id in queue.workflows.journals:
         set_timer(queue, job.id, None)

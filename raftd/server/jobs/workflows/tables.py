@@ -11,7 +11,7 @@ from raftd.server.jobs.capacity import sizes
 from raftd.server.jobs.containers.side_tables import SideTable, SideTables
 from raftd.server.jobs.model.group_data import Member
 from raftd.server.jobs.tracking.departures import ResultLoss
-from raftd.server.jobs.workflows.journals import Journals
+from raftd.server.jobs.workflows.journals import Journals, Races
 
 
 class Parent(Struct, gc=False):
@@ -102,6 +102,26 @@ class Workflows:
         #: A dead job keeps its entry until it returns or is removed.
         self.replacements: dict[int, int] = {}
         self.journals = Journals(tables, is_paged=True, weight=4)
+        self.races = Races(tables, is_paged=True)
+        #: The cancelled jobs that must clean up, and whether their children are being cancelled.
+        self.cleanups: SideTable[bool] = SideTable(tables, sizes.CLEANUP, is_paged=True, weight=0)
+        #: The number of each favored job's place, and when it last ran (`capacity/headroom.py`).
+        self.favored: SideTable[tuple[int, int]] = SideTable(tables, sizes.FAVORED, weight=0)
+
+    def find_spawner(self, id: int) -> int | None:
+        """Return the id of a job's parent, if that has a journal."""
+        parent = self.parent_ids.get(id)
+        return parent if parent and parent in self.journals else None
+
+    def return_place(self, id: int, now_ms: int) -> None:
+        """Pass the place of a favored job that has ended to its parent."""
+        if (place := self.favored.discard(id)) and (parent := self.find_spawner(id)):
+            self.favored[parent] = min(place, self.favored.get(parent) or place)[0], now_ms
+
+    def list_awaited(self, id: int) -> tuple[str, ...]:
+        """Return all names of a job's last wait, even if it is no longer suspended."""
+        journal, race = self.journals.get(id), self.races.get(id)
+        return (journal.awaits, *(race.others if race else ())) if journal is not None else ()
 
     def find_group_name(self, id: int) -> str:
         member = self.members.get(id)

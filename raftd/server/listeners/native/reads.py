@@ -232,7 +232,7 @@ def describe_job(
         time_limit_ms=attempts.find_time_limit_ms(machine, job),
         worker=attempts.find_worker(machine, job) if is_reserved else "",
         running_ms=max(0, now_ms - started_ms) if started_ms is not None else None,
-        is_cancelled=job.id in machine.tracking.cancelled,
+        is_cancelled=job.id in machine.tracking.cancelled or job.id in machine.workflows.cleanups,
         progress=attempt.progress if attempt is not None else None,
         progress_text=attempt.progress_text if attempt is not None else "",
         traceback=details.traceback,
@@ -250,7 +250,8 @@ def describe_job(
         started_ms=started_ms or 0,
         finished_ms=record.died_ms,
         checkpoints=machine.workflows.journals.count_checkpoints(job.id),
-        awaits=machine.workflows.journals.find_awaited(job),
+        awaits=(awaits := machine.workflows.journals.find_awaited(job)),
+        other_awaits=machine.workflows.list_awaited(job.id)[1:] if awaits else (),
         traits=machine.tracking.traits.get(job.id) or b"",
         ttl_ms=find_own_ttl_left_ms(machine, job, now_ms),
     )

@@ -180,7 +180,7 @@ function actions(job) {
     { class: "buttons" },
     isKickable && button("Kick", () => runAction(`Kick job ${job.id}`, kick()), { class: "main" }),
     jobButtons(job, job.death ? ["Replay", "Cancel", "Delete"] : ["Cancel", "Delete"]),
-    job.cancelled && h("span", { class: "quiet" }, "The job is removed when its attempt ends."),
+    job.cancelled && h("span", { class: "quiet" }, job.checkpoints ? CLEANS_UP : IS_REMOVED),
   );
 }
 
@@ -298,14 +298,19 @@ function hex(bytes) {
 const EVENTS = {
   "delay-over": "delay expired",
   "given-back": "requeued",
+  "cleaning-up": "cancelled, to clean up",
   "put-back": "restored",
   "timed-out": "timed out",
 };
+
+const IS_REMOVED = "The job is removed when its attempt ends.";
+const CLEANS_UP = "The job is removed when its steps have cleaned up.";
 
 // The causes of events that have no client. The default cause is a timer.
 const CAUSES = {
   put: "schedule",
   cancelled: "cancel request",
+  "cleaning-up": "cancel request",
   dead: "policy",
   dropped: "policy",
   expired: "policy",

@@ -32,11 +32,12 @@ const ACTIONS = {
   Cancel: {
     done: "Cancelled",
     isDangerous: true,
-    accepts: (job) => !job.cancelled,
+    accepts: (job) => !job.cancelled || job.state === "buried" || Boolean(job.death),
     request: () => ({ url: "/v1/jobs/cancel" }),
     text:
       "A job is removed permanently. If it is reserved, its worker is notified, and the job " +
-      "is removed when the attempt ends. The children of a parent are cancelled too.",
+      "is removed when the attempt ends. A job whose steps have begun first cleans up. The " +
+      "children of a parent are cancelled too.",
     skipped: "already gone",
   },
   Delete: {

@@ -15,10 +15,12 @@ from msgspec.structs import astuple
 
 from raftd.common.limits import (
     HTTP_REPLY_TIMEOUT_S,
+    MAX_AWAITED_CHILDREN,
     MAX_DELIVERED_BYTES,
     MAX_ERROR_LENGTH,
     MAX_JOBS_PER_OPERATION,
     MAX_JOBS_PER_RESERVE,
+    MAX_OTHER_WAITS,
     MAX_PROGRESS_LENGTH,
     MAX_REPLY_BYTES,
     MAX_TRACEBACK_LENGTH,
@@ -93,17 +95,27 @@ class Held(s.Input):
 class Wakeup(s.Input):
     """The checkpoint `name` that a job waits for. A signal or its last child ends its delay. There
     is no delay if it has more than `seen` checkpoints, or if it waits for `children` that have all
-    ended."""
+    ended. It also ends with any of the children `child_ids`. `others`: the further waits of a
+    race."""
 
     name: s.CheckpointName
     seen: Annotated[int, Meta(ge=0, le=s.MAX_U32)]
     children: bool = False
+    others: Annotated[tuple[s.CheckpointName, ...], Meta(max_length=MAX_OTHER_WAITS)] = ()
+    child_ids: Annotated[tuple[s.JobId, ...], Meta(max_length=MAX_AWAITED_CHILDREN)] = ()
+
+    def convert(self) -> operations.Wakeup:
+        return operations.Wakeup(*astuple(self))
 
 
 class Release(Held):
+    """A release without a delay or `until` ends a job that `needs_cleanup`, unless it has
+    `is_unfinished`."""
+
     priority: s.Priority | None = None
     delay_s: s.Delay = 0
     until: Wakeup | None = None
+    is_unfinished: bool = False
 
 
 class Completion(s.Input):
@@ -133,10 +145,14 @@ class Bury(Failure):
 
 class Retry(Failure):
     """A failed attempt. Without `delay_s`, the tube's backoff or the default backoff applies.
-    The tube's backoff overrides a `delay_s` of 0, and with `unless_backoff` any `delay_s`."""
+    The tube's backoff overrides a `delay_s` of 0, and with `unless_backoff` any `delay_s`. With
+    `until`, the failure does not count, and the job is suspended for `delay_s`. With `lacks_room`,
+    the job is postponed without a failure."""
 
     delay_s: s.Delay | None = None
     unless_backoff: bool = False
+    lacks_room: bool = False
+    until: Wakeup | None = None
 
 
 class Progress(Held):
@@ -198,7 +214,9 @@ class Reservation(Struct):
     it. The attempt fails after `time_limit_s`, even if the job is touched. `parent` is null unless
     the job is a child, and `children` is null unless it is a parent. `attempt` starts at 1, and
     only failed attempts increase it. With `is_last_attempt`, the job is dead if this attempt fails.
-    `checkpoints` is the number of the job's checkpoints, or null if it must not begin any steps."""
+    `checkpoints` is the number of the job's checkpoints, or null if it must not begin any steps.
+    With `must_pause`, it must not start another step or child. In both cases, fail it with
+    `lacks_room`. `needs_cleanup`: the job was cancelled after its steps had begun."""
 
     id: s.JobId
     tube: str
@@ -215,6 +233,8 @@ class Reservation(Struct):
     created_at: str
     is_last_attempt: bool
     checkpoints: int | None
+    must_pause: bool
+    needs_cleanup: bool
     body: str | UnsetType = UNSET
     base64: Base64 | UnsetType = UNSET
 
@@ -260,6 +280,8 @@ def _reservation_view(machine: StateMachine, job: Job, reserved: r.Job | r.Reser
         s.format_time(job.created_ms),
         bool(attempt.is_last_attempt),
         attempt.checkpoints,
+        attempt.must_pause,
+        attempt.needs_cleanup,
         **s.body_fields(reserved.body),
     )
 
@@ -371,9 +393,13 @@ class JobApi(QueueApi):
     @route("POST", "/v1/jobs/{id}/release", problems=_RESERVATION_PROBLEMS)
     async def _release(self, request: RoutedRequest, id: int, body: Release) -> None:
         """Release a job, making it ready immediately or after a delay."""
-        until = operations.Wakeup(*astuple(body.until)) if body.until else None
-        delay_ms = s.ms(body.delay_s)
-        operation = operations.Release([(id, body.token)], delay_ms, body.priority, until=until)
+        operation = operations.Release(
+            [(id, body.token)],
+            s.ms(body.delay_s),
+            body.priority,
+            until=body.until.convert() if body.until else None,
+            is_unfinished=body.is_unfinished,
+        )
         await self._change_job(request, operation)
 
     @route("POST", "/v1/jobs/{id}/fail", **_REPORT)
@@ -386,6 +412,8 @@ class JobApi(QueueApi):
             unless_backoff=body.unless_backoff or body.delay_s == 0,
             default_backoff=body.delay_s is None,
             traceback=body.traceback,
+            lacks_room=body.lacks_room,
+            until=body.until.convert() if body.until else None,
         )
         await self._change_job(request, operation)
 

@@ -124,11 +124,14 @@ class Signalled(Struct):
 
 class Checkpointed(Struct):
     """`is_stored`: false if the name already had another value. `child`: the id of a new child.
-    `is_last_attempt` replaces that of the reservation."""
+    `is_last_attempt` and `must_pause` replace those of the reservation. `count`: the number of the
+    job's checkpoints, or 0 if this one is not new."""
 
     is_stored: bool
     child: s.JobId | None
     is_last_attempt: bool
+    count: int
+    must_pause: bool
 
 
 def _encode(json: Any, base64: bytes | UnsetType = UNSET) -> bytes:
@@ -216,7 +219,13 @@ class StepApi(QueueApi):
         options = body.resets_attempts, s.ms(body.run_s), False, body.is_kept
         operation = operations.Checkpoint((id, body.token), body.name, value, child, *options)
         reply = await self._store(request, id, operation, Right.WORK)
-        return Checkpointed(reply.is_stored, reply.child or None, reply.is_last_attempt)
+        return Checkpointed(
+            reply.is_stored,
+            reply.child or None,
+            reply.is_last_attempt,
+            reply.count,
+            reply.must_pause,
+        )
 
     @route(
         "POST",

@@ -186,7 +186,7 @@ class JobView(Struct):
 
     `size_bytes`: the size of the whole body. `worker`: the name of the client that has reserved the
     job, or empty. `running_for_s`: the duration of the current attempt; null while the job is only
-    prefetched. `cancelled`: whether the job is removed when its reservation ends. `progress`: from
+    prefetched. `cancelled`: whether the job is being stopped or is cleaning up. `progress`: from
     0 to 1, as reported in the current attempt. `failed_attempts`: the most recent failures, oldest
     first. `traceback` belongs to the last failure.
 
@@ -203,6 +203,7 @@ class JobView(Struct):
 
     `checkpoints`: the number of values that the job's steps have stored. `awaits`: the checkpoint
     that a suspended job waits for, or empty. `left_s` is null if that wait has no timeout.
+    `other_awaits`: the further waits of a race.
     """
 
     id: JobId
@@ -249,6 +250,7 @@ class JobView(Struct):
     finished_at: str | None
     checkpoints: int
     awaits: str
+    other_awaits: list[str]
     body: str | UnsetType = UNSET
     base64: Base64 | UnsetType = UNSET
     is_damaged: bool | UnsetType = UNSET
@@ -442,6 +444,7 @@ def _to_view(info: JobInfo, now_ms: int) -> JobView:
         finished_at=format_time(info.finished_ms) if info.finished_ms else None,
         checkpoints=info.checkpoints,
         awaits=info.awaits,
+        other_awaits=list(info.other_awaits),
     )
 
 

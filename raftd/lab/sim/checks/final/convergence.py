@@ -27,6 +27,7 @@ from raftd.lab.sim.checks.final.keys import check_keys
 from raftd.lab.sim.checks.final.pipelines import check_pipelines
 from raftd.lab.sim.checks.final.rates import check_rate
 from raftd.lab.sim.checks.final.turns import check_turns
+from raftd.lab.sim.checks.final.workflows import check_workflows
 from raftd.lab.sim.checks.states import compare_states
 from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.model.queue import RESERVE
@@ -521,6 +522,7 @@ class ConvergenceCheck:
             check_turns(process.node.machine, self._sim.options.seed)
             if process.node.machine.level >= _SETTINGS_LEVEL:
                 check_rate(process.node.machine, self._sim.options.seed)
+                check_workflows(process.node.machine, self._sim.options.seed)
                 check_declarations(process.node.machine, self._sim.options.seed)
         check_calls(self._sim)
         if self._sim.options.has_small_disks and self._is_majority(self._alive):

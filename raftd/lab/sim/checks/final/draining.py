@@ -56,6 +56,8 @@ class Application:
         for job in list(machine.jobs.values()):
             if type(job) is not ResultRecord:
                 self.perform(o.CancelJobs([job.id]))
+            if job.id in machine.workflows.cleanups:
+                self.perform(o.Delete([(job.id, 0)]))
 
     def apply(self, payload: c.Payload | None, later_ms: int = 1) -> list[Any]:
         machine, data = self.machine, b"" if payload is None else c.encode_payload(payload)

@@ -21,9 +21,8 @@ class CheckpointCheck:
         #: The checkpoints before the entry. A replacement has the same id, but is another `Job`.
         self._known: list[tuple[Job, dict[str, StoredCheckpoint]]] = []
         self._last_id = machine.last_id
-        #: By reservation, the number of checkpoints that the worker has seen, and whether it awaits
-        #: the children.
-        self._waits: dict[o.JobAndToken, tuple[int, bool]] = {}
+        #: By reservation, the number of checkpoints that the worker has seen, and its wait.
+        self._waits: dict[o.JobAndToken, tuple[int, o.Wakeup]] = {}
 
     def entry_applied(self, data: bytes) -> None:
         machine, journals = self._machine, self._machine.workflows.journals
@@ -42,7 +41,7 @@ class CheckpointCheck:
             # A request has no effect if its batch follows a lost batch. It is sent again later.
             if id in journals and journals[id].token == token:
                 seen = min(until.seen, journals.count_checkpoints(id))
-                self._waits.setdefault((id, token), (seen, until.children))
+                self._waits.setdefault((id, token), (seen, until))
         for job, stored in self._known:
             if journals.find_awaited(job) and job.due_ms > machine.now_ms:
                 self._check_wait(job, len(stored))
@@ -57,14 +56,14 @@ class CheckpointCheck:
                 require(is_stored, "I73", f"job {id} is not the stored {name} of job {job.id}")
 
     def _check_wait(self, job: Job, count: int) -> None:
-        seen, awaits_children = self._waits.get((job.id, job.token), (count, False))
+        seen, until = self._waits.get((job.id, job.token), (count, o.Wakeup("", count)))
         require(count <= seen, "I74", f"job {job.id} has missed a signal")
-        if awaits_children:
-            workflows = self._machine.workflows
+        workflows = self._machine.workflows
+        pending = {id for id, parent in workflows.parent_ids.items() if parent == job.id}
+        if (until.children and not pending) or not pending.issuperset(until.child_ids):
             parent = workflows.parents.get(job.id)
             is_due = parent is not None and parent.timer_ms is not None
-            has_child = job.id in workflows.parent_ids.values()
-            require(has_child or is_due, "I74", f"job {job.id} has missed the end of its children")
+            require(is_due, "I74", f"job {job.id} has missed the end of its children")
 
 
 def _find_replaced(data: bytes, id: int) -> set[str]:
@@ -81,5 +80,5 @@ def _find_waits(data: bytes) -> Iterator[tuple[o.JobAndToken, o.Wakeup]]:
     payload = c.decode_payload(data) if data else None
     for command in payload.commands if isinstance(payload, c.Batch) else ():
         operation = command.what if isinstance(command, c.SessionRequest) else None
-        if isinstance(operation, o.Release) and operation.until is not None:
+        if isinstance(operation, o.Release | o.Fail) and operation.until is not None:
             yield from ((key, operation.until) for key in operation.jobs)

@@ -44,6 +44,11 @@ def watch_failures(machine: StateMachine) -> None:
             added = machine.attempts(job) - failures
             if added not in _ADDED_FAILURES[kind] and count_checkpoints(job.id) > checkpoints:
                 added += failures  # a new checkpoint can reset the attempts
+            journal = machine.workflows.journals.get(job.id)
+            if kind is JobEventKind.FAILED and journal and journal.token == job.token:
+                text = f"the failed try of a step of job {job.id} was counted"
+                require(machine.attempts(job) <= failures, "I62", text)
+                return
             text = f"{added} failures were counted for the event {kind.name} of job {job.id}"
             require(added in _ADDED_FAILURES[kind], "I62", text)
             if added:

@@ -22,6 +22,7 @@ from tests.packages.server.jobs.workflows.harness import Flows
 
 HOUR_MS = 3_600_000
 STORED, TOO_LATE = r.Checkpointed(True), r.Checkpointed(False)
+FIRST = r.Checkpointed(True, count=1)
 
 
 def to_release(job, name="signal:go", delay_ms=ENDLESS_PAUSE_MS, seen=0, children=False):
@@ -67,7 +68,7 @@ class Journals(Flows):
 def test_first_write_wins_and_ends_with_the_job():
     queue = Journals()
     id = queue.add("reserved")
-    assert [queue.store(id, body=body) for body in (b"1", b"1", b"2")] == [STORED, STORED, TOO_LATE]
+    assert [queue.store(id, body=body) for body in (b"1", b"1", b"2")] == [FIRST, STORED, TOO_LATE]
     assert queue.values(id) == {"step:a": b"1"}
     queue.finish(id)
     assert queue.read(id).checkpoints is None
@@ -115,6 +116,8 @@ def test_checkpoints_are_read_in_pages_with_their_times():
     [
         (o.Checkpoint((1, 1), "charge"), "name: must start with one of step:"),
         (o.Checkpoint((1, 1), "step:"), "name: must be 1 to 200"),
+        (o.Checkpoint((1, 1), "death#2:"), "name: only the cluster writes"),
+        (o.Checkpoint((1, 1), "step#0:a"), "name: must start with one of step:"),
         (o.Signal(1, "x" * 201, b""), "name: must be 1 to 200"),
         (o.Checkpoint((1, 1), "child:a", child=o.Put("a", [JOB, JOB])), "child: count"),
         (o.Checkpoint((1, 1), "child:a", child=o.Put("a", [JOB], key="k")), "child: a child"),
@@ -148,7 +151,7 @@ def test_signal_during_the_attempt_prevents_the_delay():
 def test_either_the_signal_or_the_timeout_wins():
     queue = Journals()
     late, early = queue.add("reserved"), queue.add("reserved")
-    assert (queue.store(late, "signal:go", b""), queue.signal(late)) == (STORED, TOO_LATE)
+    assert (queue.store(late, "signal:go", b""), queue.signal(late)) == (FIRST, TOO_LATE)
     assert (queue.signal(early), queue.store(early, "signal:go", b"")) == (STORED, TOO_LATE)
     assert (queue.signal(early), queue.signal(early, body=b"2")) == (STORED, TOO_LATE)
 
@@ -185,7 +188,8 @@ def test_child_is_put_once_and_its_end_wakes_the_parent():
     queue = Journals(packs=Policy(retain_ms=1))
     id = queue.add("reserved")
     replies = [queue.spawn(id, name) for name in "aab"]
-    assert replies == [r.Checkpointed(True, id + 1), TOO_LATE, r.Checkpointed(True, id + 2)]
+    first, second = (r.Checkpointed(True, id + count, count=count) for count in (1, 2))
+    assert replies == [first, TOO_LATE, second]
     assert queue.values(id) == {"child:a": b"%d" % (id + 1), "child:b": b"%d" % (id + 2)}
     queue.suspend(id, name="result:a", children=True)
     first, second = queue.ids("packs")
@@ -248,8 +252,9 @@ def test_rejected_child_leaves_no_checkpoint():
     assert queue.spawn(id, tube="mail").is_stored  # otherwise, no job of the tube could finish
 
 
-def test_cancellation_removes_a_suspended_job_and_its_children():
+def test_cancellation_removes_a_suspended_job_and_its_children_at_level_12():
     queue = Journals()
+    queue.machine.level = 12
     id = queue.add("reserved")
     queue.spawn(id)
     queue.suspend(id)
@@ -277,9 +282,10 @@ def test_dead_letter_keeps_its_checkpoints_for_the_replay():
     id = queue.add("reserved")
     queue.store(id)
     queue.fail(id)
-    assert (queue.where(id), queue.values(id)) == (("dead", "ready"), {"step:a": b"1"})
+    assert queue.where(id) == ("dead", "ready")
+    assert queue.values(id) == {"step:a": b"1", "death:": b"mail"}
     queue.request(o.Replay(o.Selection("dead"), "move"))
-    assert queue.reserve().checkpoints == 1
+    assert queue.reserve().checkpoints == 2
 
 
 @pytest.mark.parametrize(("max_attempts", "outcome"), [(3, "pending"), (0, "expired")])
@@ -357,7 +363,7 @@ def test_each_value_and_their_sum_are_limited():
     assert queue.store(id, body=largest + b"1") == r.JobTooBig()
     count = MAX_JOURNAL_BYTES // len(largest)
     replies = [queue.request(o.Checkpoint((id, 0), f"step:{n}", largest)) for n in range(count)]
-    assert (replies[0], replies[-1]) == (STORED, r.JobTooBig())
+    assert (replies[0], replies[-1]) == (FIRST, r.JobTooBig())
 
 
 def test_step_is_a_debt_and_only_an_unawaited_signal_needs_quota():
@@ -367,7 +373,7 @@ def test_step_is_a_debt_and_only_an_unawaited_signal_needs_quota():
     for user in "ann", "web":
         queue.change(SetQuota(user, Quota(bytes_per_s=1_000)))
     for name in "ab":
-        assert queue.perform(o.Checkpoint(job, f"step:{name}", bytes(4_000))) == STORED
+        assert queue.perform(o.Checkpoint(job, f"step:{name}", bytes(4_000))).is_stored
     assert queue.put() == r.OverQuota()
     queue.perform(to_release(job, seen=2))
     replies = [queue.perform(o.Signal(job[0], n, bytes(8_000)), PRODUCER) for n in ("a", "b", "go")]
@@ -382,10 +388,10 @@ def test_steps_and_awaited_signals_use_the_allowance_until_it_is_exhausted():
     assert type(queue.perform(o.Signal(job[0], "other", bytes(500)), PRODUCER)) is r.OutOfMemory
     assert queue.perform(o.Signal(job[0], "go", bytes(500)), PRODUCER) == STORED
     job = queue.reserve()
-    steps = [o.Checkpoint(job, f"step:{number}", bytes(LIMIT // 8)) for number in range(2)]
+    steps = [o.Checkpoint(job, f"step:{number}", bytes(LIMIT // 6)) for number in range(2)]
     assert [type(queue.perform(step)) for step in steps] == [r.Checkpointed, r.OutOfMemory]
     queue.entry(c.MemoryLimit(2 * LIMIT, 1))
-    assert queue.perform(steps[1]) == STORED
+    assert queue.perform(steps[1]).is_stored
 
 
 def test_successor_takes_the_room_of_the_checkpoints_at_an_exhausted_allowance():
@@ -411,7 +417,7 @@ def test_queue_at_its_memory_limit_and_full_of_sleeping_jobs_drains(puts_first):
                 queue.perform(o.Fail([key], lacks_room=True))
                 continue
             for number in range(count, count + 3):
-                assert queue.perform(o.Checkpoint(key, f"step:{number}", bytes(100))) == STORED
+                assert queue.perform(o.Checkpoint(key, f"step:{number}", bytes(100))).is_stored
             ending = o.Delete([key]) if count else to_release(key, delay_ms=HOUR_MS, seen=3)
             assert queue.perform(ending) == CHANGED
 

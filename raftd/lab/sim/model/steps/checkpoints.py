@@ -7,27 +7,20 @@ last wait, and `suspended` indicates whether its last reservation has ended with
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Any
 
-from raftd.lab.sim.model import budgets, capacity, dependencies, history, policies, sizes
+from raftd.lab.sim.model import budgets, capacity, dependencies, history, policies, sizes, tracking
 from raftd.lab.sim.model.auth import users as access
 from raftd.lab.sim.model.auth.users import NOT_FOUND, Key, Refusal
 from raftd.lab.sim.model.capacity import JOB_TOO_BIG, RequestCost
 from raftd.lab.sim.model.puts import PutFields
 from raftd.lab.sim.model.sizes import Job, Model
+from raftd.lab.sim.model.steps import headroom
 
 _OUT_OF_MEMORY, _KEY_REUSED, _CHECKPOINTED = 16, 19, 90
 _MAX_JOURNAL_BYTES = 16 << 20
-
-
-def count_for_delivery(model: Model, job: Job) -> int | None:
-    """Return the number of the job's checkpoints, or None if it must not begin its steps."""
-    limit = model.space["limit"]
-    is_full = 0 < limit < model.usage[1]
-    if is_full and sum(map(sizes.journal_bytes, model.jobs.values())) > limit // 16:
-        return len(job["checkpoints"]) if sizes.journal_bytes(job) else None
-    return len(job["checkpoints"])
 
 
 def store(
@@ -52,9 +45,11 @@ def store(
         job = model.find_reserved(key, *reservation)
     if refusal or job is None:
         return refusal or [NOT_FOUND]
+    if not is_imported:
+        headroom.job_running(model, job)
     if name in job["checkpoints"]:
         is_same = child is None and job["checkpoints"][name][2] == body
-        return [_CHECKPOINTED, is_same, 0, policies.is_last_attempt(model, job)]
+        return _to_reply(model, job, is_same, 0, 0)
     cost, child_id = RequestCost(), 0
     if child is not None:
         fields = dict(zip(PutFields.__annotations__, child[1:], strict=False))
@@ -74,7 +69,15 @@ def store(
         capacity.record_depths(model, cost, child_id)
     if resets_attempts and (attempts := policies.attempts(job)):
         job |= {"ignored_attempts": job["ignored_attempts"] + attempts, "has record": True}
-    return [_CHECKPOINTED, True, child_id, policies.is_last_attempt(model, job)]
+    if is_imported and name == "cancel:":
+        job["cleanup"] = "due"
+    count = len(job["checkpoints"]) if model.level >= tracking.CLEANUP_LEVEL else 0
+    return _to_reply(model, job, True, child_id, count)
+
+
+def _to_reply(model: Model, job: Job, is_stored: bool, child: int, count: int) -> list[Any]:
+    is_last = policies.is_last_attempt(model, job)
+    return [_CHECKPOINTED, is_stored, child, is_last, count, headroom.must_pause(model, job)]
 
 
 def signal(
@@ -104,9 +107,9 @@ def signal(
     for known, known_fingerprint, _ in model.known_keys():
         if known == scoped:
             is_same = known_fingerprint == fingerprint
-            return [_CHECKPOINTED, True, 0, False] if is_same else [_KEY_REUSED]
+            return [_CHECKPOINTED, True, 0, False, 0, False] if is_same else [_KEY_REUSED]
     if job is None or "value" in job:
-        return [NOT_FOUND] if job else [_CHECKPOINTED, False, 0, False]
+        return [NOT_FOUND] if job else [_CHECKPOINTED, False, 0, False, 0, False]
     if scoped and not budgets.can_protect_key(model, scoped, fingerprint):
         return [_OUT_OF_MEMORY, "keys"]
     reply = _add_signal(model, key, job, name, body, repeats)
@@ -124,7 +127,11 @@ def _has_ended(model: Model, key: Key, id: int) -> bool:
 def _add_signal(
     model: Model, key: Key, job: Job, name: str, body: bytes, repeats: bool
 ) -> list[Any]:
-    stored, awaits, slot = job["checkpoints"], [job["awaits"]], f"signal:{name}"
+    stored, awaits, slot = (
+        job["checkpoints"],
+        [job["awaits"], *job["other awaits"]],
+        f"signal:{name}",
+    )
     mark = f"mailbox:{name}" if repeats or f"mailbox:{name}" in stored else ""
     sleeps = [each for each in awaits if re.fullmatch(rf"deadline(#\d+)?:{re.escape(name)}", each)]
     if mark:
@@ -138,7 +145,8 @@ def _add_signal(
             return refusal
         stored[slot] = [model.now_ms, 0, body]
         dependencies.wake(model, job)
-    return [_CHECKPOINTED, slot in stored and stored[slot][2] == body, 0, False]
+        tracking.report_signal(model, job)
+    return [_CHECKPOINTED, slot in stored and stored[slot][2] == body, 0, False, 0, False]
 
 
 def _replace_signal(model: Model, job: Job | None, slot: str, body: bytes) -> list[Any]:
@@ -151,7 +159,7 @@ def _replace_signal(model: Model, job: Job | None, slot: str, body: bytes) -> li
     if refusal := capacity.admit(model, None, RequestCost(memory=len(body) - len(old[2])), True):
         return refusal
     job["checkpoints"][slot] = [*old[:2], body]
-    return [_CHECKPOINTED, True, 0, False]
+    return [_CHECKPOINTED, True, 0, False, 0, False]
 
 
 def find_kept(job: Job) -> dict[str, tuple[int, bytes]]:
@@ -208,9 +216,26 @@ def _admit(
     return refusal
 
 
-def suspend(model: Model, job: Job, name: str, seen: int, children: bool = False, *_: Any) -> bool:
+def suspend(
+    model: Model,
+    job: Job,
+    name: str,
+    seen: int,
+    children: bool = False,
+    others: Sequence[str] = (),
+    child_ids: Sequence[int] = (),
+) -> bool:
     """Begin the wait of a job that is being released. Return whether it has a delay."""
-    job |= {"awaits": name, "suspended": True}
     policies.update_ttl_after_failure(model, job)
-    have_children_ended = children and not dependencies.find_pending(model, job["id"])
-    return len(job["checkpoints"]) <= seen and not have_children_ended
+    pending = {child["id"] for child in dependencies.find_pending(model, job["id"])}
+    have_children_ended = (children and not pending) or not pending.issuperset(child_ids)
+    must_wait = len(job["checkpoints"]) <= seen and not have_children_ended
+    job |= {"awaits": name, "suspended": True, "other awaits": list(others)}
+    job["awaited children"] = set(child_ids) if must_wait else set()
+    return must_wait
+
+
+def job_kicked(model: Model, job: Job) -> None:
+    awaits_retry = any(name.startswith("error") for name in [job["awaits"], *job["other awaits"]])
+    if job["suspended"] and job["state"] == "delayed" and awaits_retry:
+        tracking.append_checkpoint(model, job, "kick")

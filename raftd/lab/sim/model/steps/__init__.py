@@ -1,0 +1,1 @@
+"""Reference model of jobs with steps."""
