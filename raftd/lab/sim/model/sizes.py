@@ -90,7 +90,7 @@ def extras_bytes(model: Model, id: int) -> int:
     if id not in model.result_extras:
         return 0
     steps = model.result_extras[id][0]
-    return 380 + sum(220 + text_bytes(name) + len(body) for name, (_, body) in steps.items())
+    return 380 + sum(170 + text_bytes(name) + len(body) for name, (_, body) in steps.items())
 
 
 def is_lasting_result(model: Model, id: int) -> bool:

@@ -88,7 +88,7 @@ RECORDED_CHECKPOINT = 250
 # steps that they keep.
 LASTING_KEY = 620
 RESULT_EXTRAS = 380
-KEPT_STEP = 220
+KEPT_STEP = 170
 #: The further waits of a job, each of them, the mark of a cleanup, and the place of a favored job.
 RACE = 300
 RACE_WAIT = 90

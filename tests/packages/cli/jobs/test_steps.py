@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftd.client import Client
 from raftd.tasks import App, Signal, step_sync
 from raftd.testing import run_tasks
 from tests.packages.client.harness import url
@@ -34,3 +35,29 @@ def test_job_shows_its_steps_and_receives_a_signal(raftd, cluster, tube):
     run_tasks(app.url, app, raise_errors=False)
     report = " ".join(raftd(f"job {id}").output.split())
     assert all(text in report for text in ("approval wait received", "ship step failed"))
+
+
+def test_mailbox_is_filled_and_repaired(raftd, cluster, tube):
+    id = int(raftd(f"put {tube} x").output)
+    for value in 1, 1, 2:
+        raftd(f"signal {id} inbox {value} --repeats --key event-{value}")
+    assert "another value" in raftd(f"signal {id} inbox 3 --key event-1", 1).stderr
+    assert "requires --replace" in raftd(f"signal {id} inbox 3 --number 2", 2).stderr
+    assert "neither dead nor buried" in raftd(f"signal {id} inbox 3 --replace", 1).stderr
+    with Client(url(cluster)) as queue:
+        queue.reserve(tube).bury()
+        raftd(f"signal {id} inbox 3 --replace --number 2")
+        assert [each.body for each in queue.checkpoints(id)] == [b"", b"1", b"3"]
+
+
+def test_steps_are_read_and_a_key_lasts(raftd, cluster, tube):
+    _, id = start_order(cluster, tube)
+    assert raftd(f"read {id} charge{ESCAPE}").output == '"paid"\n'
+    assert raftd(f"read {id} charge{ESCAPE} --after 1 --wait 0.05").output == ""
+    put = f"put {tube} x --unique order --until forgotten"
+    assert "retain_s" in raftd(put, 1).stderr
+    raftd(f"tube set {tube} retain_s=60")
+    id = int(raftd(put).output)
+    raftd(f"cancel {id}")
+    assert (int(raftd(put).output), raftd(f"read {id} a --follow").output) == (id, "")
+    assert "cancelled" in raftd(f"job {id}").output

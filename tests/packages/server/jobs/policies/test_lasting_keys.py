@@ -121,7 +121,8 @@ def test_full_cluster_rejects_puts_instead_of_forgetting_a_run():
     while type(reply := put(len(ids))) is r.InsertedMany:
         ids.append(reply.first)
         queue.perform(o.Delete([queue.reserve()], bytes(100)))
-    assert type(reply) is r.OutOfMemory and LIMIT // 2_000 < len(ids) < LIMIT // 1_000
+    assert type(reply) is r.OutOfMemory
+    assert LIMIT // 2_000 < len(ids) < LIMIT // 1_000
     assert [put(number).first for number in range(len(ids))] == ids
     assert all(queue.machine.policies.finished.find(id, queue.now) for id in ids)
     queue.later(HOUR_MS + 1_000)
@@ -137,4 +138,5 @@ def test_results_beyond_the_allowance_are_evicted_but_their_keys_stay():
     assert LIMIT < queue.machine.policies.finished.lasting_bytes < 2 * LIMIT
     assert [queue.put(unique=key).first for key in keys] == ids
     ends = [find_outcome(queue.machine, id, queue.now, TUBES) for id in ids]
-    assert ends[0].result and "evicted" in ends[10].result_loss
+    assert ends[0].result
+    assert "evicted" in ends[10].result_loss

@@ -71,7 +71,8 @@ def test_key_is_recognized_in_successors_and_after_the_end_but_not_in_other_jobs
     assert [queue.post(first, b"1", key) for key in ("k", "new")] == [True, False]
     queue.finish(id)
     id = queue.run()
-    assert queue.post(id, b"1", "k") and queue.post(id, b"3", "k", name="n")
+    assert queue.post(id, b"1", "k")
+    assert queue.post(id, b"3", "k", name="n")
     assert queue.values(id).keys() >= {"signal:m", "signal:n"}
 
 
@@ -107,7 +108,8 @@ def test_record_shows_the_signals_that_nobody_reads(read, unique, is_inherited, 
     queue = Mailboxes()
     queue.set(mail=Policy(retain_ms=HOUR_MS, has_history=True))
     id = queue.run()
-    assert queue.post(id, b"1") and queue.post(id, b"2")
+    assert queue.post(id, b"1")
+    assert queue.post(id, b"2")
     assert bool(queue.values(queue.proceed(id, read, unique))) is is_inherited
     recorded = queue.read(id, includes_history=True).checkpoints
     assert [each.name for each in recorded] == ["mailbox:m", "signal:m", last]
@@ -124,12 +126,13 @@ def test_signal_ends_a_repeated_sleep():
 
 
 def test_backlog_leaves_room_for_steps_and_the_awaited_value():
-    queue, body = Mailboxes(), bytes(MAX_JOURNAL_BYTES // 256)
+    queue, body, count = Mailboxes(), bytes(60_000), 0
     id = queue.run()
-    replies = [queue.request(o.Signal(id, "m", body, True)) for _ in range(128)]
-    assert [type(reply) for reply in replies[-2:]] == [r.Checkpointed, r.JobTooBig]
+    while queue.request(o.Signal(id, "m", body, True)) != r.JobTooBig():
+        count += 1
+    assert 0.49 < count * len(body) / MAX_JOURNAL_BYTES < 0.5
     assert queue.store(id, body=body).is_stored
-    queue.suspend(id, name="signal#128:m")
+    queue.suspend(id, name=f"signal#{count + 1}:m")
     assert queue.post(id, body) is True
 
 
