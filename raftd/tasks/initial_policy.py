@@ -19,6 +19,10 @@ class InitialPolicy:
         self._declared = declared
         self._clients: WeakSet[Driver] = WeakSet()
 
+    def declares(self, field: str) -> bool:
+        """Return whether the task has set a field of the policy itself."""
+        return field in self._declared.options
+
     def send(self, client: Driver) -> None:
         """Send the request without waiting. It takes effect before the client's next put."""
 

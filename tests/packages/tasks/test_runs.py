@@ -51,8 +51,13 @@ def test_lasting_key_without_a_retention_names_the_remedy(app):
     @app.task
     def order() -> None: ...
 
+    @app.task(retain_s=0)
+    def ping() -> None: ...
+
+    with pytest.raises(TypeError, match="must set retain_s"):  # the default is only an hour
+        order.using(unique="order-7", until="forgotten")
     with pytest.raises(Refused, match="no retain_s above 0; set it in the task's options"):
-        order.using(unique="order-7", until="forgotten").put_sync()
+        ping.using(unique="order-7", until="forgotten").put_sync()
 
 
 def test_value_for_a_mailbox_follows_the_unique_key(app, queue):

@@ -16,10 +16,13 @@ from raftd.raft.membership import format_nodes
 from raftd.server.jobs.capacity import admission
 from raftd.server.jobs.capacity.allowances import is_near_limit
 from raftd.server.jobs.capacity.memory_estimate import estimate_uncounted_bytes
+from raftd.server.jobs.state import Queue
 from raftd.server.node.peers.rollback_detection import Positions
 from raftd.server.node.snapshots.disk_space import TOO_SMALL_REMEDY, is_too_small
 from raftd.server.node.state import NodeState
 
+#: The share of the memory limit from which a rejection names lasting keys as a cause.
+_LASTING_SHARE = 0.25
 _MANUAL = "see `raftd docs sizing limits`"
 _REMEDIES: dict[Resource, str] = {
     "memory": f"delete jobs or raise max_memory_bytes ({_MANUAL})",
@@ -85,6 +88,7 @@ class OverloadMonitor:
         memory = None
         if machine.is_memory_low:
             memory = _lack_memory(machine.space.limit_node, machine.space.limit_bytes)
+            memory = memory._replace(problem=memory.problem + _describe_lasting_keys(machine))
         elif self._rejects_alone:
             memory = _lack_memory(node.config.node, node.config.max_memory_bytes)
         disk = self._lack_disk() if machine.is_disk_space_low else None
@@ -178,6 +182,17 @@ class OverloadMonitor:
         if not admission.is_from_producer(machine, session, put):
             return None
         return OutOfMemory("memory" if self._applied.memory else "disk")
+
+
+def _describe_lasting_keys(queue: Queue) -> str:
+    """Return a clause for lasting keys if they use much memory, because no list shows them."""
+    policies = queue.policies
+    share = (policies.lasting.size_bytes + policies.finished.lasting_bytes) / max(
+        1, queue.space.limit_bytes
+    )
+    if share < _LASTING_SHARE:
+        return ""
+    return f", of which lasting unique keys use over {_LASTING_SHARE:.0%} until they expire"
 
 
 def _lack_memory(node: int, limit_bytes: int) -> Shortage:
