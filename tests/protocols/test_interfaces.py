@@ -93,6 +93,7 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "pri": ("release:priority", "release:priority"),
         "is_snooze": (Absent("a release with a delay is a snooze"),) * 2,
         "until": ("release:until", _TASKS),
+        "is_unfinished": ("release:is_unfinished", _TASKS),
     },
     o.Wakeup: {name: (f"release:{name}", _TASKS) for name in o.Wakeup.__struct_fields__},
     o.Checkpoint: {
@@ -120,7 +121,8 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "traceback": ("fail:traceback", "work"),
         "unless_backoff": ("fail:unless_backoff", "work:retry_delay"),
         "default_backoff": ("fail:delay_s", "work:retry_delay"),
-        "lacks_room": (Absent("the cluster itself records that successors lack room"),) * 2,
+        "lacks_room": ("fail:lacks_room", _TASKS),
+        "until": ("fail:until", _TASKS),
     },
     o.DeadLetter: {
         "jobs": ("dead_letter:token", "dead-letter:token"),

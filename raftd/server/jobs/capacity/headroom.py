@@ -4,7 +4,7 @@ A job with steps grows until it ends. If all of them shared the allowance for ru
 could fill it before any has finished. As memory fills, jobs are therefore postponed in this order:
 
     4/16 ┬─ the first favored job can store up to here
-    3/16 ┼─ only favored jobs can store checkpoints, each half as many as the one before it
+    3/16 ┼─ only favored jobs can store checkpoints, and each has less room than the one before it
     2/16 ┼─ children pause between their steps
     1/16 ┼─ other jobs pause between their steps
        0 ┴─ THE LIMIT: no job begins its steps, except the children of jobs with steps
@@ -36,9 +36,7 @@ _PAUSE_SHARE, _CHILD_PAUSE_SHARE = 1, 2
 
 def is_tight(queue: Queue) -> bool:
     """Return whether the queue exceeds its limit, and journals have a part in that."""
-    limit_bytes = queue.space.limit_bytes
-    has_share = queue.workflows.journals.size_bytes > share_of(limit_bytes, JOURNAL_SHARE)
-    return has_share and 0 < limit_bytes < queue.usage.stored_bytes
+    return queue.space.limit_bytes < queue.usage.stored_bytes and _has_many_journals(queue)
 
 
 def may_begin(queue: Queue, job: Job) -> bool:
@@ -74,7 +72,8 @@ def find_max_delay_ms(queue: Queue, job: Job) -> int:
 
     The waiting jobs together ask often enough that no place stays empty for long.
     """
-    is_workflow = _has_begun(queue, job) or is_tight(queue)
+    # A job that could not begin its steps is postponed even if there is room by now.
+    is_workflow = _has_begun(queue, job) or _has_many_journals(queue)
     if not queue.rules.favors_workflows or not is_workflow:
         return 0
     parent = queue.workflows.find_spawner(job.id)
@@ -113,6 +112,11 @@ def job_running(queue: Queue, job: Job) -> None:
     if favored.count < _MAX_FAVORED:
         number = 1 + max((number for number, _ in favored.values()), default=0)
         favored[job.id] = number, queue.now_ms
+
+
+def _has_many_journals(queue: Queue) -> bool:
+    limit_bytes, size_bytes = queue.space.limit_bytes, queue.workflows.journals.size_bytes
+    return limit_bytes > 0 and size_bytes > share_of(limit_bytes, JOURNAL_SHARE)
 
 
 def _has_begun(queue: Queue, job: Job) -> bool:

@@ -51,6 +51,23 @@ def test_worker_stores_a_step_puts_a_child_and_waits_for_a_signal(listener):
     assert (found, page["more"]) == ([("child:b", "2"), ("signal:go", "null")], False)
 
 
+def test_worker_suspends_a_failed_step_and_cleans_up(listener):
+    put(listener)
+    held = {"token": listener.reserve()[0]["token"]}
+    reply = post(listener, "1/checkpoints", **held, name="error/1:a", json={"error": "down"})
+    assert (reply["count"], reply["must_pause"]) == (1, False)
+    until = {"name": "error/1:a", "seen": 1, "others": ["signal#2:go"]}
+    post(listener, "1/fail", **held, error="down", delay_s=60, until=until)
+    view = get(listener, "jobs/1")
+    assert (view["attempts"], view["error"], view["other_awaits"]) == (0, "down", ["signal#2:go"])
+    post(listener, "cancel", ids=[1])
+    for is_unfinished in True, False:
+        (job,) = listener.reserve()
+        assert job["needs_cleanup"]
+        post(listener, "1/release", token=job["token"], is_unfinished=is_unfinished)
+    assert listener.problem("GET", "/v1/jobs/1") == (404, "no-such-job")
+
+
 def test_timeline_shows_the_failed_step_and_outlasts_the_job(listener):
     listener.request("PUT", "/v1/tubes/t/policy", {"history": True, "retain_s": 600})
     put(listener)

@@ -11,10 +11,13 @@ from raftd.lab.sim.model.sizes import Job, Model
 LEVEL = 13
 
 
-def _is_tight(model: Model) -> bool:
+def _has_many_journals(model: Model) -> bool:
     limit = model.space["limit"]
-    is_full = 0 < limit < model.usage[1]
-    return bool(is_full and sum(map(sizes.journal_bytes, model.jobs.values())) > limit // 16)
+    return bool(limit and sum(map(sizes.journal_bytes, model.jobs.values())) > limit // 16)
+
+
+def _is_tight(model: Model) -> bool:
+    return bool(model.space["limit"] < model.usage[1] and _has_many_journals(model))
 
 
 def _list_lineage(model: Model, job: Job) -> list[int]:
@@ -50,7 +53,7 @@ def must_pause(model: Model, job: Job) -> bool:
 
 
 def find_longest_delay(model: Model, job: Job) -> int:
-    if model.level < LEVEL or not (_has_begun(model, job) or _is_tight(model)):
+    if model.level < LEVEL or not (_has_begun(model, job) or _has_many_journals(model)):
         return 60_000
     is_awaited = len(_list_lineage(model, job)) > 1 and find_depth(model, job["parent"])
     field = "parent" if is_awaited else "tube"

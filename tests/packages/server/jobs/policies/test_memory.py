@@ -169,7 +169,19 @@ def record_checkpoints(queue):
     queue.set(mail=Policy(retain_ms=60_000, has_history=True))
     store_checkpoints(queue, 5)
     for start in range(0, COUNT, 100):
+        queue.request(o.Delete([(id, 0) for id in IDS[start : start + 100]]))
+
+
+def cancel_workflows(queue):
+    store_checkpoints(queue, 1)
+    for start in range(0, COUNT, 100):
         queue.request(o.CancelJobs(list(IDS[start : start + 100])))
+
+
+def start_races(queue):
+    for job in reserve(queue):
+        others = tuple(f"signal:{name}-{job[0]}" for name in ("paid", "rejected"))
+        queue.request(o.Release([job], 5_000, until=o.Wakeup("deadline:a", 0, others=others)))
 
 
 def finish_runs(queue, is_lasting, steps=0):
@@ -189,6 +201,8 @@ FILLS = {
     "many kept steps": lambda queue: finish_runs(queue, False, 6),
     "suspended jobs": lambda queue: store_checkpoints(queue, 1),
     "checkpoints": lambda queue: store_checkpoints(queue, 6),
+    "cleanups": cancel_workflows,
+    "races": start_races,
     "recorded checkpoints": record_checkpoints,
     "jobs": put,
     "large jobs": lambda queue: put(queue, 2_000),
