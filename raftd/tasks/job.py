@@ -247,7 +247,7 @@ class TaskJob(Generic[R]):
                 if await send(id):
                     return True
             holder = await client.get_unique(self._tube, self._unique)
-            if holder is None or holder.id == id:
+            if holder is None or holder.id <= id:
                 return False
             id = holder.id
 
@@ -265,7 +265,7 @@ class TaskJob(Generic[R]):
                 if send(id):
                     return True
             holder = client.get_unique(self._tube, self._unique)
-            if holder is None or holder.id == id:
+            if holder is None or holder.id <= id:
                 return False
             id = holder.id
 

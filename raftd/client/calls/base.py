@@ -102,7 +102,8 @@ def _explain_no_space(operation: object, reply: r.OutOfMemory) -> Refused:
     if isinstance(reply, w.NoSpace):
         kind, cause = DiskFull if reply.resource == "disk" else MemoryFull, reply.text
         if reply.resource in ("gateway", "keys"):
-            return kind(f"cannot put jobs: {cause}")
+            is_signal = isinstance(operation, operations.Signal)
+            return kind(f"cannot {'send the signal' if is_signal else 'put jobs'}: {cause}")
     used_up = f"{ALLOWANCE_USED_UP}: {cause}"
     match operation:
         case operations.Put(is_follow_up=True):

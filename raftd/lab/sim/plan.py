@@ -465,7 +465,7 @@ def plan(options: SimOptions) -> list[Event]:
         for verb in steps.choices(list(STEP_VERBS), list(STEP_VERBS.values()), k=count):
             events.append(Event(steps.randrange(FAULT_MS), f"session {verb}", numbers(steps)))
         mail = Random(f"mailboxes {options.seed}")
-        for _ in range(count // 2):
+        for _ in range(count // 4):
             events.append(Event(mail.randrange(FAULT_MS), "session mailbox", numbers(mail)))
         stalls = Random(f"stall times {options.seed}")
         for _ in range(options.sessions if options.has_stalls else 0):

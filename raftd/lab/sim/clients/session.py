@@ -269,7 +269,7 @@ class SimSession:
             case "checkpoint":
                 self._send_checkpoint_operation(x, reserved)
             case "mailbox":
-                self._send_mailbox_operation(tube, x, reserved)
+                self._send_mailbox_operations(tube, x, reserved)
             case "find":
                 self._find(tube, y, z)
             case "kick":
@@ -408,12 +408,10 @@ class SimSession:
         # Signals, siblings and cancellations then address these jobs.
         self._parents += [id for id, _ in by_key if id not in self._parents[-5:]]
 
-    def _send_mailbox_operation(self, tube: str, x: int, reserved: list[Reservation]) -> None:
-        held = reserved[-1 - x % len(reserved)].job if reserved else None
-        ids = self._jobs[-3:]
-        self._request(
-            workflows.choose_mailbox_operation(Random(x), tube, self._make_body(x), ids, held)
-        )
+    def _send_mailbox_operations(self, tube: str, x: int, reserved: list[Reservation]) -> None:
+        job, ids, body = reserved[-1].job if reserved else None, self._jobs[-3:], self._make_body(x)
+        for operation in workflows.choose_mailbox_operations(Random(x), tube, body, ids, job):
+            self._request(operation)
 
     def _choose_job(self, number: int) -> int:
         return self._jobs[-1 - number % min(len(self._jobs), 20)]

@@ -107,45 +107,51 @@ def choose_checkpoint_operation(
     return o.Release([job], delay_ms, None, True, o.Wakeup(prefix + name, seen, prefix == RESULT))
 
 
-def choose_mailbox_operation(
+def choose_mailbox_operations(
     random: Random, tube: str, body: bytes, ids: Sequence[int], held: Job | None
-) -> o.ConnectionOperation:
-    """Return an operation on a run with a unique key, or on the job that the client has `held`."""
-    name, tube = random.choice("mé"), held.tube if held and random.random() < 0.9 else tube
-    key = (
-        held.body[:5].decode()
-        if held and held.body.startswith(b"run ")
-        else f"run {random.randrange(4)}"
-    )
+) -> list[o.ConnectionOperation]:
+    """Return operations on runs with unique keys, which their bodies start with.
+
+    If the client has `held` a job, they can send it signals, store its steps, and end it.
+    """
+    key = f"run {random.randrange(4)}"
+    if held and held.body.startswith(b"run ") and random.random() < 0.9:
+        tube, key = held.tube, held.body[: len(key)].decode()
     unique = o.Unique(key, is_lasting=random.random() < 0.6)
-    put = o.Put(tube, [o.NewJob(0, 0, 60_000, f"{key} ".encode() + body)], unique=unique)
-    id = held.id if held and random.random() < 0.6 else random.choice(ids or [0])
-    read = random.choice(({}, {name: 1}, {"m": 2, "a": 1}, None))
-    match random.choice(
-        ("put", "put", "send", "send", "send", "manage", *("step", "end") * bool(held))
-    ):
-        case "send":
-            send_key = random.choice(("", "x", "y"))
-            value = random.choice((send_key.encode() or body, body))
-            return o.Signal(id, name, value, random.random() < 0.7, send_key)
-        case "manage" if random.random() < 0.5:
-            retain_ms, has_history = random.choice((0, 1_500, 4_000, 60_000)), random.random() < 0.5
-            policy = Policy(retain_ms=retain_ms, has_history=has_history and retain_ms > 0)
-            return o.SetPolicies([PolicyChange(tube, policy)])
-        case "manage":
-            replacing = replace(put, unique=o.Unique(key, replaces=True))
-            return random.choice(
-                (o.Signal(id, name, body, replaces=random.randint(1, 2)),) * 3 + (replacing,)
-            )
-        case "step" if held:
-            step = random.choice((join(STEP, name, random.randint(1, 3)), MAILBOX + name))
-            return o.Checkpoint((held.id, held.token), step, body, is_kept=random.random() < 0.7)
-        case "end" if held:
-            job, result = (held.id, held.token), random.choice((b"", body))
-            continued = o.DeleteAndPut(job, [put], result, "", read)
-            deleted = o.Delete([job], result, None, "", read)
-            return random.choice((continued, continued, deleted, o.DeadLetter([job])))
-    return put
+    put = o.Put(tube, [o.NewJob(0, 0, 60_000, key.encode() + body)], unique=unique)
+    id, name = random.choice(ids or [0]), random.choice("mmé")
+    if held is None or random.random() < 0.5:
+        retain_ms = random.choice((0, 1_500, 4_000, 60_000))
+        policy = Policy(retain_ms=retain_ms, has_history=retain_ms > 0 and random.random() < 0.5)
+        choices: tuple[o.ConnectionOperation, ...] = (
+            *[put] * 3,
+            replace(put, unique=o.Unique(key, replaces=True)),
+            *[o.SetPolicies([PolicyChange(tube, policy)])] * 2,
+            _choose_signal(random, id, name, body),
+            o.Signal(id, name, body, replaces=random.randint(1, 2)),
+        )
+        return [random.choice(choices)]
+    job, result = (held.id, held.token), random.choice((b"", body))
+    step = random.choice((join(STEP, name, random.randint(1, 3)), MAILBOX + name))
+    read = random.choice(({}, {name: 1}, {name: 1}, {"m": 2, "a": 1}, None))
+    ends: tuple[list[o.ConnectionOperation], ...] = (
+        *[[o.DeleteAndPut(job, [put], result, "", read)]] * 3,
+        *[[o.Delete([job], result, None, "", read)]] * 2,
+        [o.DeadLetter([job]), o.Signal(held.id, name, b"fixed", replaces=1)],
+        [],
+    )
+    return [
+        *(_choose_signal(random, held.id, name, body) for _ in range(random.randrange(3))),
+        o.Checkpoint(job, step, body, is_kept=random.random() < 0.7),
+        *random.choice(ends),
+    ]
+
+
+def _choose_signal(random: Random, id: int, name: str, body: bytes) -> o.Signal:
+    key = random.choice(("", "x", "y"))
+    return o.Signal(
+        id, name, random.choice((key.encode() or body, body)), random.random() < 0.8, key
+    )
 
 
 def vary_checkpoint_operation(

@@ -319,7 +319,7 @@ def _jobs_begin_their_steps_at_the_limit(original: Any) -> Any:
 
 # -- mailboxes and lasting keys -----------------------------------------------------------------
 
-_RUNS = Focus({"session mailbox": 240, "session reserve": 80, "session finish": 10})
+_RUNS = Focus({"session mailbox": 160, "session reserve": 80, "session finish": 10})
 
 
 @mutant("successor loses the unread signals", mailboxes, "find_unread", focus=_RUNS)

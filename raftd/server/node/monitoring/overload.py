@@ -87,8 +87,8 @@ class OverloadMonitor:
         node, machine = self._node, self._node.machine
         memory = None
         if machine.is_memory_low:
-            memory = _lack_memory(machine.space.limit_node, machine.space.limit_bytes)
-            memory = memory._replace(problem=memory.problem + _describe_lasting_keys(machine))
+            cause = _describe_lasting_keys(machine)
+            memory = _lack_memory(machine.space.limit_node, machine.space.limit_bytes, cause)
         elif self._rejects_alone:
             memory = _lack_memory(node.config.node, node.config.max_memory_bytes)
         disk = self._lack_disk() if machine.is_disk_space_low else None
@@ -195,7 +195,7 @@ def _describe_lasting_keys(queue: Queue) -> str:
     return f", of which lasting unique keys use over {_LASTING_SHARE:.0%} until they expire"
 
 
-def _lack_memory(node: int, limit_bytes: int) -> Shortage:
+def _lack_memory(node: int, limit_bytes: int, cause: str = "") -> Shortage:
     """`node` is 0 below feature level 9, where the state does not record it."""
-    problem = f"{f'node {node}' if node else 'a node'} has reached its memory limit"
+    problem = f"{f'node {node}' if node else 'a node'} has reached its memory limit{cause}"
     return Shortage("memory", (node,) if node else (), problem, limit_bytes)

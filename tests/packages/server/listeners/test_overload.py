@@ -19,6 +19,7 @@ from raftd.protocol.schema import operations as o
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema import users as g
 from raftd.protocol.schema.levels import FEATURE_LEVEL
+from raftd.protocol.schema.policy import Policy, PolicyChange
 from raftd.protocol.wire import client as w
 from tests.packages.protocol.wire.harness import STATUS
 from tests.packages.server.jobs.capacity.harness import RESULTS, value
@@ -82,6 +83,15 @@ def test_rejection_names_the_node_whose_memory_is_full(key):
     assert type(error) is api.MemoryFull
     assert cause in reject_over_http(listeners.cluster)
     assert connect(listeners, level=9).submit(SMALL_PUT) == [(1, r.OutOfMemory())]
+
+
+def test_rejection_names_lasting_keys_that_fill_the_memory():
+    listeners, _ = start(LIMIT)
+    client = connect(listeners)
+    client.submit(o.SetPolicies([PolicyChange("mail", Policy(retain_ms=60_000))]))
+    keys = (o.Unique(f"order {number}", is_lasting=True) for number in range(LIMIT // 1_000))
+    client.submit(*(o.Put("mail", [JOB], unique=key) for key in keys))
+    assert "lasting unique keys use over 25%" in str(reject(client, SMALL_PUT))
 
 
 def test_client_below_level_10_receives_a_rejection_without_a_cause():
