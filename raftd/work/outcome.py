@@ -239,6 +239,8 @@ class Attempt:
         self._ended_s, self.is_given_up = time.monotonic(), True
         self.is_job_finished = not self.job.is_held and not self.job.lost
         self.outcome = AttemptOutcome("snoozed")
+        # The release must leave a cleanup to another worker, even if it has not started.
+        self.reservation.is_cleaning_up = self.reservation.job.needs_cleanup
 
     def conclude(self, retry_delay_s: float | None, has_returned: bool = True) -> None:
         """Determine the outcome.

@@ -26,7 +26,7 @@ from raftd.client.results import JobInfo
 from raftd.common.errors import RaftdError
 from raftd.protocol.schema import operations
 from raftd.protocol.schema import replies as r
-from raftd.protocol.schema.checkpoint_names import DEADLINE
+from raftd.protocol.schema.checkpoint_names import DEADLINE, parse
 from raftd.protocol.schema.operations import NewJob, Put
 
 CHECKPOINT_TUBE_PREFIX = "import;"
@@ -72,7 +72,7 @@ def to_checkpoints(job: JobLine, id: int) -> list[operations.Checkpoint]:
     """Return the operations that store the checkpoints of the job `id`. Raises Refused."""
     now_ms, writes = round(time.time() * 1000), []
     for name, body in job.checkpoints.items():
-        value = b"%d" % max(0, int(body) - now_ms) if name.startswith(DEADLINE) else body
+        value = b"%d" % max(0, int(body) - now_ms) if parse(name).prefix == DEADLINE else body
         check(write := operations.Checkpoint((id, 0), name, value, is_imported=True))
         writes.append(write)
     return writes

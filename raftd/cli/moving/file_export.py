@@ -87,7 +87,7 @@ def _read_steps(client: Client, job: JobInfo) -> dict[str, bytes]:
     steps = {}
     for stored in client.checkpoints(job.id) if job.checkpoints else ():
         steps[stored.name] = stored.body
-        if stored.name.startswith(names.DEADLINE) and stored.body.isdigit():
+        if names.parse(stored.name).prefix == names.DEADLINE and stored.body.isdigit():
             stored_ms = round((time.time() - stored.age) * 1000)
             steps[stored.name] = b"%d" % (stored_ms + int(stored.body))
     if job.cancelled and any(not name.startswith(names.RECEIVED) for name in steps):

@@ -16,7 +16,7 @@ from msgspec import Meta, Raw, Struct
 from raftd.common.errors import UNDECODABLE
 from raftd.common.limits import ENDLESS_PAUSE_MS, MAX_JOB_BYTES_CEILING
 from raftd.common.reporting import printable_json
-from raftd.protocol.schema.checkpoint_names import DEADLINE
+from raftd.protocol.schema.checkpoint_names import DEADLINE, parse
 from raftd.protocol.wire.policy_document import PolicyDocument, convert, to_policy
 from raftd.protocol.wire.tube_names import TubeName
 
@@ -113,7 +113,7 @@ def decode_line(text: str) -> TubeLine | JobLine:
     if job.expires_at and (job.ttl_s or job.buried):
         raise ValueError("expires_at cannot be combined with ttl_s or buried")
     for name, value in job.checkpoints.items():
-        if name.startswith(DEADLINE) and not (value.isdigit() and len(value) < 20):
+        if parse(name).prefix == DEADLINE and not (value.isdigit() and len(value) < 20):
             raise ValueError(f"checkpoints: {name!r} must be a Unix time in milliseconds")
     return job
 

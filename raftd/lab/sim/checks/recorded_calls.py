@@ -653,8 +653,6 @@ def _to_required_fields(operation: list[Any] | None) -> Any:
     counts: dict[Any, int] = {
         sessions.SUBSCRIBE: 4,
         sessions.RESERVE: 4,
-        sessions.RELEASE: 4,
-        sessions.FAIL: 7,
     }
     counts |= _FIELDS_OF_LEVEL_12
     return _without_unused_fields(operation and operation[: counts.get(operation[0])])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import codecs
 import json
 import time
@@ -297,11 +298,30 @@ def test_jobs_continue_after_their_stored_steps(raftd, queue, shop):
     assert "(2 ready, 0 delayed, 1 buried)" in move(raftd, queue)
     run_tasks(shop.url, shop)
     sleeping, waiting, failed = sorted(queue.find("shop.order"), key=lambda job: job.id)
-    assert (sleeping.awaits, failed.state, failed.checkpoints) == ("deadline:nap", "buried", 2)
+    assert (sleeping.awaits, failed.state, failed.checkpoints) == ("deadline:nap", "buried", 3)
     assert left_s - 60 < sleeping.left < left_s + 0.1
     Signal("count", str).send_sync(shop.tasks["order"].job(waiting.id), "7")
     run_tasks(shop.url, shop)
     assert shop.runs == ["charge"] * 3 + [7]
+
+
+def test_repeated_sleep_keeps_its_deadline(raftd, queue):
+    deadline = base64.b64encode(b"%d" % (time.time() * 1000 + 600_000)).decode()
+    write({"tube": "mail", "body": "", "checkpoints": {"deadline#2:nap": deadline}})
+    raftd("import jobs.jsonl")
+    (stored,) = queue.checkpoints(next(queue.find("mail")).id)
+    assert 540_000 < int(stored.body) <= 600_000
+    exported = decode_line(raftd("export mail").stdout).checkpoints["deadline#2:nap"]
+    assert int(exported) == pytest.approx(int(base64.b64decode(deadline)), abs=60_000)
+
+
+def test_cancelled_job_still_cleans_up_after_its_import(raftd, queue, shop):
+    job = shop.tasks["order"].put_sync("signal")
+    run_tasks(shop.url, shop)
+    queue.cancel(job.id)
+    move(raftd, queue)
+    (imported,) = queue.find("shop.order")
+    assert (imported.state, imported.cancelled) == ("ready", True)
 
 
 def test_jobs_that_would_continue_too_early_are_exported_as_buried(raftd, queue, shop):

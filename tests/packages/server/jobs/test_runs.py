@@ -144,7 +144,7 @@ class Observed:
 @contextmanager
 def without_runs():
     with (
-        mock.patch.object(runs, "find_ready", lambda job, max_jobs: [job]),
+        mock.patch.object(runs, "find_ready", lambda queue, job, max_jobs: [job]),
         mock.patch.object(runs, "find_completable", lambda queue, session, job, *_: [job]),
         mock.patch.object(pipelined_deletes, "MIN_DELETES", 1_000),
     ):

@@ -1,0 +1,35 @@
+"""A client and a worker with a job that was cancelled after its steps had begun."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftd.client import internal
+from raftd.protocol.schema import operations as o
+from raftd.testing.local_cluster import wait_for
+from raftd.work.outcome import Attempt
+
+
+@pytest.fixture
+def cancelled(queue):
+    id = queue.put("orders", "order")
+    job = queue.reserve("orders")
+    internal.apply(job, o.Release([job.key], 600_000, until=o.Wakeup("signal:go", 0)), wait=True)
+    queue.cancel(id)
+    return id
+
+
+def test_stopping_worker_leaves_the_cleanup_to_another(queue, cancelled):
+    attempt = Attempt(queue.reserve("orders"))
+    attempt.give_up()
+    attempt.report(wait=True)
+    assert queue.peek(cancelled).state == "ready"
+
+
+def test_prefetched_cleanup_outlasts_its_subscription(queue, cancelled):
+    with queue.jobs("orders"):
+        wait_for(lambda: queue.peek(cancelled).state == "reserved")
+    job = queue.reserve("orders", timeout=30)
+    assert job.cancelled
+    job.release()  # as a handler without steps does
+    assert queue.wait(cancelled).outcome == "cancelled"
