@@ -1,5 +1,6 @@
 /** Checks of the caller's arguments, for programs without a type checker. */
 
+import { setMaxListeners } from "node:events";
 import { inspect } from "node:util";
 import { isDate } from "node:util/types";
 import { MAX_DURATION_MS } from "./core/protocol.js";
@@ -31,11 +32,16 @@ export function checkMethods(name: string, value: object, methods: readonly stri
   if (missing) throw invalid(name, `an object with a method ${missing}`, value);
 }
 
-/** Accept any implementation of `AbortSignal`, such as that of jsdom or of a polyfill. */
+/** Accept any implementation of `AbortSignal`, and let any number of calls share it. */
 export function checkSignal(signal: AbortSignal): void {
   const methods = [signal.addEventListener, signal.removeEventListener];
   if (typeof signal.aborted !== "boolean" || methods.some((each) => typeof each !== "function")) {
     throw invalid("signal", "an AbortSignal", signal);
+  }
+  try {
+    setMaxListeners(0, signal);
+  } catch {
+    // Only the signals of Node.js itself have this limit. It rejects all others.
   }
 }
 

@@ -21,17 +21,25 @@ import {
   TubeFull,
 } from "./errors.js";
 import { Job, type JobContext } from "./job.js";
-import { AttemptJournal, type JournalHost, type Pause } from "./journal.js";
 import {
   asError,
   describe,
   type Ending,
-  isStepFailed,
+  findStepFailed,
+  inStep,
   lacksRoom,
   toOutcome,
   toResult,
   verdictFor,
 } from "./outcomes.js";
+import { isInStep } from "./steps/calls.js";
+import {
+  type Conclusion,
+  explainTimeLimit,
+  type Pause,
+  Runner,
+  type RunnerHost,
+} from "./steps/runner.js";
 import { type Tracing, tracePut } from "./tracing.js";
 import { kindOf } from "./verdicts.js";
 
@@ -40,12 +48,24 @@ const ROOM_TIMEOUT_MS = 10_000;
 const FIRST_ROOM_DELAY_MS = 50;
 const MAX_ROOM_DELAY_MS = 1000;
 
-/** The pending puts of the running handler. */
-const handlerPuts = new AsyncLocalStorage<Set<Promise<unknown>>>();
+/** The calls that a handler has made to a client. */
+interface ClientCalls {
+  readonly pendingPuts: Set<Promise<unknown>>;
+  /** The last call outside of steps that must not be repeated. */
+  bare: string;
+}
+
+const clientCalls = new AsyncLocalStorage<ClientCalls>();
+
+/** Note a call that the running handler, if any, must not repeat after a wait. */
+export function noteCall(description: string): void {
+  const calls = clientCalls.getStore();
+  if (calls && !isInStep()) calls.bare = description;
+}
 
 /** Make the job of the running handler, if any, wait for `put`. */
 export function trackPut<T>(put: Promise<T>): Promise<T> {
-  const pending = handlerPuts.getStore();
+  const pending = clientCalls.getStore()?.pendingPuts;
   pending?.add(put);
   return pending ? put.finally(() => pending.delete(put)) : put;
 }
@@ -57,12 +77,12 @@ export interface AttemptHost {
   handler(job: Job): unknown;
   completed(job: Job, result: unknown): void;
   suspended(job: Job, awaits: string): void;
-  /** `step` is the name of the step that has thrown, or "". */
-  failed(job: Job, error: Error, isDead: boolean, step: string): void;
+  /** `step` is the name of the step that has thrown, or "". `count` is the number of its try. */
+  failed(job: Job, error: Error, isDead: boolean, step: string, count?: number): void;
   error(error: Error): void;
 }
 
-export class Attempt implements JobContext, JournalHost {
+export class Attempt implements JobContext, RunnerHost {
   /** Resolves when the outcome is committed, or cannot be. It never rejects. */
   readonly done: Promise<void>;
   readonly #job: Job;
@@ -77,8 +97,10 @@ export class Attempt implements JobContext, JournalHost {
   #end: ((ending: Ending) => void) | undefined;
   #detachTimer: NodeJS.Timeout | undefined;
   #abandonTimer: NodeJS.Timeout | undefined;
-  #journal: AttemptJournal | undefined;
-  /** Receives the handler's own ending. Undefined once it has ended or halted. */
+  readonly #calls: ClientCalls = { pendingPuts: new Set(), bare: "" };
+  #runner: Runner | undefined;
+  #conclusion: Conclusion | undefined;
+  /** Receives the ending of the handler and its steps. */
   #conclude: ((ending: Ending) => void) | undefined;
 
   constructor(
@@ -116,17 +138,15 @@ export class Attempt implements JobContext, JournalHost {
 
   /** Call the handler, and then `end` when the handler and its steps have ended or halted. */
   #run(end: (ending: Ending) => void): void {
-    this.#conclude = (ending) => {
-      this.#conclude = undefined;
-      if (this.#journal) void this.#journal.conclude(ending).then(end);
+    this.#conclude = end;
+    const puts = this.#calls.pendingPuts;
+    const returned = (ending: Ending) => {
+      if ("value" in ending && puts.size) {
+        void capture(() => Promise.all(puts).then(() => ending.value), returned);
+      } else if (this.#runner) this.#runner.handlerEnded(ending);
       else end(ending);
     };
-    const puts = new Set<Promise<unknown>>();
-    const returned = (ending: Ending) => {
-      if ("thrown" in ending || !puts.size) this.#conclude?.(ending);
-      else void capture(() => Promise.all(puts).then(() => ending.value), returned);
-    };
-    void capture(() => handlerPuts.run(puts, () => this.host.handler(this.#job)), returned);
+    void capture(() => clientCalls.run(this.#calls, () => this.host.handler(this.#job)), returned);
   }
 
   reportProgress(fraction: number, text: string): void {
@@ -138,20 +158,32 @@ export class Attempt implements JobContext, JournalHost {
     this.#successors.push(tracePut(put, this.host.tracing));
   }
 
-  openJournal(): AttemptJournal {
+  openSteps(): Runner {
     this.#checkRunning();
-    this.#journal = new AttemptJournal(this);
-    return this.#journal;
+    this.#runner = new Runner(this);
+    return this.#runner;
+  }
+
+  signalStored(count: number): void {
+    this.#runner?.signalStored(count);
   }
 
   #checkRunning(): void {
     if (!this.#end) throw new Error(`the handler of job ${this.#job.id} has already ended`);
   }
 
-  // -- calls of the journal -----------------------------------------------------------------------
+  // -- calls of the runner ------------------------------------------------------------------------
 
   get tracing(): Tracing | undefined {
     return this.host.tracing;
+  }
+
+  get bareCall(): string {
+    return this.#calls.bare;
+  }
+
+  get attempt(): number {
+    return this.#job.attempt;
   }
 
   get isLastAttempt(): boolean {
@@ -170,8 +202,13 @@ export class Attempt implements JobContext, JournalHost {
     Object.assign(this.#job, { attempt: 1, isLastAttempt });
   }
 
-  halt(): void {
-    this.#conclude?.({ value: undefined });
+  tryFailed(step: string, thrown: unknown, count: number): void {
+    this.host.failed(this.#job, asError(thrown), false, step, count);
+  }
+
+  stepsEnded(conclusion: Conclusion): void {
+    this.#conclusion = conclusion;
+    this.#conclude?.(conclusion);
   }
 
   warn(problem: string): void {
@@ -187,6 +224,7 @@ export class Attempt implements JobContext, JournalHost {
     this.#isTimedOut ||= reason === "timeLimit";
     this.#isLate ||= reason === "stopped" || reason === "timeLimit";
     if (!this.#end) return;
+    this.#runner?.aborted(aborted);
     this.#controller.abort(aborted);
     if (reason === "cancelled")
       this.#detachTimer ??= setTimeout(() => this.#detach(), ABORT_TIMEOUT_MS);
@@ -213,7 +251,7 @@ export class Attempt implements JobContext, JournalHost {
     this.#end = undefined;
     clearTimeout(this.#detachTimer);
     clearTimeout(this.#abandonTimer);
-    const pause = this.#journal?.pause;
+    const pause = this.#conclusion?.pause;
     // A job with successors keeps its slot until they are accepted, so a full pipeline slows down.
     if ("thrown" in ending || pause || !this.#successors.length) this.#freeSlot();
     try {
@@ -239,17 +277,19 @@ export class Attempt implements JobContext, JournalHost {
   }
 
   get #failedStep(): string {
-    return this.#journal?.failedStep ?? "";
+    return this.#runner?.abortedStep || (this.#conclusion?.step ?? "");
   }
 
   async #fail(thrown: unknown, isPostponed = false): Promise<void> {
     if (this.#aborted?.reason === "timeLimit") {
-      const message = `the time limit of ${this.reservation.timeLimitMs / 1000} s was exceeded`;
-      await this.#report(protocol.fail(this.reservation, { message, stack: "" }, 0));
-      return this.#failed(this.#aborted);
+      const [step, overdue] = [this.#failedStep, await this.#runner?.overdue];
+      const failure = { message: explainTimeLimit(this.reservation), stack: "" };
+      const fail = protocol.fail(this.reservation, step ? inStep(step, failure) : failure, 0);
+      await this.#report(overdue ?? fail);
+      return this.#failed(this.#aborted, overdue !== undefined);
     }
     if (this.#aborted) {
-      // A release counts no failure. If the job was cancelled, the cluster then removes it.
+      // A release counts no failure. If the job was cancelled, it then cleans up or is removed.
       return this.#report(protocol.release([this.reservation]));
     }
     const { change, isFailure } = toOutcome(this.reservation, thrown, this.#failedStep);
@@ -260,7 +300,7 @@ export class Attempt implements JobContext, JournalHost {
   #failed(thrown: unknown, isPostponed = false): void {
     const kind = verdictFor(thrown);
     const isLast = this.isLastAttempt && kind !== "Bury" && !isPostponed;
-    const isDead = isLast || kind === "DeadLetter" || isStepFailed(thrown);
+    const isDead = isLast || kind === "DeadLetter" || findStepFailed(thrown) !== undefined;
     this.host.failed(this.#job, asError(thrown), isDead, this.#failedStep);
   }
 
@@ -272,7 +312,7 @@ export class Attempt implements JobContext, JournalHost {
       // The cluster postpones a job whose successors lack room, unless it has a single attempt.
       return this.#fail(error, lacksRoom(error) && this.#job.attempt > 1);
     }
-    this.host.completed(this.#job, value);
+    if (!this.reservation.needsCleanup) this.host.completed(this.#job, value);
   }
 
   /** The work is done, so a result that cannot be stored must not make the job run again. */
@@ -296,7 +336,8 @@ export class Attempt implements JobContext, JournalHost {
 
   #delete(result: Result | undefined): Promise<void> {
     if (this.#successors.length) return this.#deleteAndPut(result);
-    if (result) return this.#report(protocol.remove([this.reservation], result));
+    const read = this.#runner?.readSignals;
+    if (result || read) return this.#report(protocol.remove([this.reservation], result, read));
     return this.#commit((done) => this.host.subscription.delete(this.reservation, done));
   }
 
@@ -310,11 +351,14 @@ export class Attempt implements JobContext, JournalHost {
     // The wait must not make the attempt exceed its time limit.
     const limitLeftMs = this.#startedAt + (reservation.timeLimitMs || Infinity) - performance.now();
     const deadline = performance.now() + Math.min(ROOM_TIMEOUT_MS, limitLeftMs / 2);
+    const read = this.#runner?.readSignals ?? new Map();
     // A worker that waits cannot make room in its own tubes.
     const feedsItself = this.#successors.some((put) => this.host.tubes.includes(put.tube));
     for (let delayMs = FIRST_ROOM_DELAY_MS; ; delayMs = Math.min(2 * delayMs, MAX_ROOM_DELAY_MS)) {
       try {
-        return await this.#report(protocol.removeAndPut(reservation, this.#successors, result));
+        return await this.#report(
+          protocol.removeAndPut(reservation, this.#successors, result, read),
+        );
       } catch (error) {
         const mayPass = error instanceof OverQuota || (error instanceof TubeFull && !feedsItself);
         if (!mayPass || this.#aborted || performance.now() + delayMs > deadline) throw error;

@@ -1,7 +1,6 @@
-import { setMaxListeners } from "node:events";
 import { hostname } from "node:os";
 import * as check from "./arguments.js";
-import { trackPut } from "./attempt.js";
+import { noteCall, trackPut } from "./attempt.js";
 import type {
   AnyJobInfo,
   CheckpointInfo,
@@ -29,7 +28,7 @@ import {
   toPutMany,
 } from "./puts.js";
 import { decodeSchedule, encodeSchedule, type Schedule, type ScheduleInfo } from "./schedules.js";
-import { encode } from "./steps.js";
+import { decode, encode } from "./steps/calls.js";
 import { type Tracing, tracePut } from "./tracing.js";
 import { ClusterUrl, type SecretOptions } from "./url.js";
 import { type Handler, type Logger, type StopOptions, Worker, type WorkOptions } from "./worker.js";
@@ -56,6 +55,22 @@ export interface ClientOptions extends SecretOptions {
 
 export interface WaitOptions {
   /** By default, there is no limit. */
+  timeoutMs?: number | undefined;
+  signal?: AbortSignal | undefined;
+}
+
+export interface SignalOptions {
+  json?: unknown;
+  /** Whether the value is appended to a mailbox. */
+  repeats?: boolean | undefined;
+  /** For an hour, repeating the send with this key appends no second value. */
+  key?: string | undefined;
+}
+
+export interface ReadOptions {
+  /** The number of values to skip, or -1 for only the newest. */
+  after?: number | undefined;
+  /** The time to wait for a value. The default is 0. */
   timeoutMs?: number | undefined;
   signal?: AbortSignal | undefined;
 }
@@ -191,10 +206,42 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
    * Send a signal to a job, which may wait for it now or later. Without a value, the wait ends as
    * at its timeout. Return false if another value or the timeout came first, or the job has ended.
    */
-  async sendSignal(id: number, name: string, options: { json?: unknown } = {}): Promise<boolean> {
-    check.checkOptions(options, ["json"]);
-    const body = encode(options.json, "json");
-    return await this.#call(protocol.signal(check.jobId(id), check.stepName(name), body));
+  async sendSignal(id: number, name: string, options: SignalOptions = {}): Promise<boolean> {
+    check.checkOptions(options, ["json", "repeats", "key"]);
+    const [body, repeats] = [encode(options.json, "json"), Boolean(options.repeats)];
+    const key = options.key === undefined ? "" : check.key("key", options.key);
+    const request = protocol.signal(check.jobId(id), check.stepName(name), body, repeats, key);
+    if (repeats) noteCall(`the send to the mailbox "${name}"`);
+    return await this.#call(request);
+  }
+
+  /**
+   * Return the values that the steps named `name` have stored, oldest first. The result is empty
+   * if none arrives within the timeout, or if the job has ended. Rejects with `NotFound`.
+   */
+  async read<Value = unknown>(
+    id: number,
+    name: string,
+    options: ReadOptions = {},
+  ): Promise<Value[]> {
+    check.checkOptions(options, ["after", "timeoutMs", "signal"]);
+    const { timeoutMs = 0, signal } = options;
+    if (timeoutMs !== Infinity) check.duration("timeoutMs", timeoutMs);
+    const [deadline, values] = [performance.now() + timeoutMs, [] as Value[]];
+    for (let after = check.integer("after", options.after ?? 0, -1, 2 ** 31); ; ) {
+      const request = protocol.stepValues(check.jobId(id), check.stepName(name), after);
+      const found = await this.#call(request, signal);
+      for (const body of found.values) values.push(decode(body) as Value);
+      if (found.values.length && found.after < found.total) {
+        after = found.after;
+        continue;
+      }
+      const leftMs = Math.ceil(deadline - performance.now());
+      if (values.length || found.hasEnded || leftMs <= 0) return values;
+      const sliceMs = Math.min(leftMs, WAIT_SLICE_MS);
+      const wait = protocol.waitForStep(id, name, Math.max(0, after), sliceMs);
+      await this.#call(wait, signal, { ms: leftMs + this.#timeout.ms });
+    }
   }
 
   /** Yield the values that a job's steps have stored, oldest first. Rejects with `NotFound`. */
@@ -263,7 +310,7 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
     yield* this.#paginate(0, (after) => protocol.find<Tubes[Tube]>(search, after));
   }
 
-  /** Remove a job, or abort it if it is running. Return false if it does not exist. */
+  /** Remove a job, or let it stop and clean up. Return false if it does not exist. */
   async cancel(id: number): Promise<boolean> {
     return await this.#call(protocol.cancel(check.jobId(id)));
   }
@@ -400,6 +447,7 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
     const isFollowUp = this.#driver.sessions.some(
       (each) => each !== this.#driver.session && [...each.listeners].some((one) => one.holdsJobs),
     );
+    noteCall(`the put into ${put.tube}`);
     const traced = tracePut(put, this.#hooks.tracing);
     const request = protocol.put(isFollowUp ? { ...traced, isFollowUp } : traced);
     return trackPut(this.#call(request, signal));
@@ -418,7 +466,8 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
 
   async #call<T>(request: Request<T>, signal?: AbortSignal, timeout = this.#timeout): Promise<T> {
     if (this.#closed) throw closedError();
-    if (signal) prepareSignal(signal);
+    if (signal) check.checkSignal(signal);
+    throwIfAborted(signal);
     let cancel = () => {};
     let interrupt = () => {};
     const reply = new Promise<T | RaftdError>((resolve) => {
@@ -449,17 +498,6 @@ function toUniqueKey(tube: string, key: string): [string, string] {
 
 function ignoreNotFound(error: unknown): void {
   if (!(error instanceof NotFound)) throw error;
-}
-
-/** Check a signal, and let any number of calls share it. Throws if it is invalid or aborted. */
-function prepareSignal(signal: AbortSignal): void {
-  check.checkSignal(signal);
-  throwIfAborted(signal);
-  try {
-    setMaxListeners(0, signal);
-  } catch {
-    // Only the signals of Node.js itself have this limit. It rejects all others.
-  }
 }
 
 /** Throw the reason of an aborted signal. Older implementations have no reason and no method. */

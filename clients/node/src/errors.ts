@@ -11,7 +11,7 @@ export class Unreachable extends RaftdError {}
 /** The request was sent, but no reply arrived. It may have taken effect, or may do so later. */
 export class OutcomeUnknown extends RaftdError {}
 
-/** The job has not ended within the timeout of `wait`. */
+/** A job has not ended within the timeout of `wait`, or a step has exceeded its time limit. */
 export class TimedOut extends RaftdError {}
 
 /** The cluster rejected the request, which did not take effect. */
@@ -55,13 +55,27 @@ export class LostReservation extends RaftdError {}
 
 /** A step has failed for good. A handler can catch this; otherwise, the job is dead. */
 export class StepFailed extends RaftdError {
-  /** `error` is the text of the step's last error. Only the attempt that threw it has a `cause`. */
+  /** `error` is the text of the step's last error, and `kind` is the name of that error's class. */
   constructor(
     readonly step: string,
     readonly error: string,
-    options?: ErrorOptions,
+    readonly kind = "",
   ) {
-    super(`step ${JSON.stringify(step)}: ${error}`, options);
+    super(`step ${JSON.stringify(step)}: ${error}`);
+  }
+}
+
+/** The job was cancelled. From now on, only the calls inside `Job.cleanUp` succeed. */
+export class Cancelled extends RaftdError {
+  constructor() {
+    super("the job was cancelled; only steps inside job.cleanUp() can still run");
+  }
+}
+
+/** The attempt has ended, and the handler will run again from its start. Catching has no effect. */
+export class Halted extends RaftdError {
+  constructor() {
+    super("the attempt has ended, for example because the job waits without a worker");
   }
 }
 

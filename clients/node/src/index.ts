@@ -12,8 +12,14 @@
  *     subscription.ts         the jobs that a worker holds (with prefetch.ts)
  *
  * `sockets.ts` connects the core to the network, and `driver.ts` to the event loop. `client.ts` and
- * `worker.ts` are the public API, and `attempt.ts` runs the handler for one job, whose
- * steps are in `steps.ts` and `journal.ts`.
+ * `worker.ts` are the public API, and `attempt.ts` runs the handler for one job. `steps/` has its
+ * steps. The first three lines do no I/O:
+ *
+ *     checkpoints.ts, tries.ts   the stored values
+ *     operations.ts              the state of each call
+ *     journal.ts                 the order of results, and the next action
+ *     runner.ts                  the driver (with store.ts, step_runner.ts and unwinding.ts)
+ *     calls.ts                   the methods of a job
  */
 
 import * as errors from "./errors.js";
@@ -29,6 +35,8 @@ export {
   type ClientOptions,
   type FindOptions,
   type HistoryOptions,
+  type ReadOptions,
+  type SignalOptions,
   type WaitOptions,
 } from "./client.js";
 export type {
@@ -53,7 +61,15 @@ export type {
   UniqueOptions,
 } from "./puts.js";
 export type { Schedule, ScheduleInfo } from "./schedules.js";
-export type { Child, ChildOptions, Stored } from "./steps.js";
+export type {
+  Child,
+  ChildOptions,
+  ChildWaitOptions,
+  Stored,
+  WaitForOptions,
+  Withdrawable,
+} from "./steps/calls.js";
+export type { StepOptions } from "./steps/operations.js";
 export { type FakeJob, type MakeJobOptions, makeJob } from "./testing.js";
 export type { Tracing } from "./tracing.js";
 export { Bury, DeadLetter, Retry, Snooze, Verdict } from "./verdicts.js";

@@ -3,13 +3,15 @@ import { Content } from "./core/content.js";
 import type { Children, Delivery, Put } from "./core/protocol.js";
 import { type Payload, type SuccessorOptions, toSuccessor } from "./puts.js";
 import {
-  allowLateAwait,
+  Calls,
   type Child,
   type ChildOptions,
-  type Journal,
-  Steps,
+  type Performer,
   type Stored,
-} from "./steps.js";
+  type WaitForOptions,
+  type Withdrawable,
+} from "./steps/calls.js";
+import type { StepOptions } from "./steps/operations.js";
 
 const MAX_PROGRESS_LENGTH = 200;
 
@@ -20,13 +22,19 @@ export type Untyped = any;
 export interface JobContext {
   readonly reservation: Omit<
     Delivery,
-    "ttrMs" | "timeLimitMs" | "isCancelled" | "ttlLeftMs" | "checkpoints"
+    | "ttrMs"
+    | "timeLimitMs"
+    | "isCancelled"
+    | "ttlLeftMs"
+    | "checkpoints"
+    | "needsCleanup"
+    | "mustPause"
   >;
   readonly signal: AbortSignal;
   reportProgress(fraction: number, text: string): void;
   addSuccessor(put: Put): void;
   /** This is called at most once, and only if the handler uses steps. */
-  openJournal(): Journal;
+  openSteps(): Performer;
 }
 
 /** A job that a handler receives. `Data` is the type of `json`. */
@@ -47,7 +55,7 @@ export class Job<Data = Untyped, Tubes = Untyped, Tube = string> extends Content
   /** The numbers of the job's children, if it is a parent. */
   readonly children: Children | undefined;
   readonly #context: JobContext;
-  #steps: Steps | undefined;
+  #calls: Calls | undefined;
 
   /** @internal */
   constructor(context: JobContext) {
@@ -71,9 +79,9 @@ export class Job<Data = Untyped, Tubes = Untyped, Tube = string> extends Content
     return new Date(this.#context.reservation.createdMs);
   }
 
-  /** Aborted with a `JobAborted` when the handler must stop. */
+  /** Aborted with a `JobAborted` when the handler must stop, and at the time limit of a step. */
   get signal(): AbortSignal {
-    return this.#context.signal;
+    return this.#calls?.signal ?? this.#context.signal;
   }
 
   /** Report progress, clamped to 0 to 1. The latest report is sent at most once a second. */
@@ -89,34 +97,38 @@ export class Job<Data = Untyped, Tubes = Untyped, Tube = string> extends Content
     tube: Next,
     options: Payload<Tubes[Next]> & SuccessorOptions,
   ): void {
-    this.#steps?.checkOutsideStep("addSuccessor()");
+    this.#calls?.checkOutsideStep("addSuccessor()");
     this.#context.addSuccessor(toSuccessor(tube, options as Payload & SuccessorOptions));
   }
 
   /**
    * Call `run` unless an earlier attempt has stored its result, and return that result as it is
-   * stored in JSON. `name` must be unique in the job, and the same in each attempt.
+   * stored in JSON. `name` must be the same in each attempt, and can repeat.
    *
-   * If `run` throws, the job is retried from this step. After the last attempt, or for
-   * `DeadLetter`, this rejects with `StepFailed`.
+   * If `run` throws, the step is retried. After its last try, or for `DeadLetter`, this rejects
+   * with `StepFailed`. Options that the step lacks come from the tube's policy.
    */
-  step<Result>(name: string, run: () => Result): Promise<Stored<Awaited<Result>>> {
-    return allowLateAwait(this.#openSteps().step(name, run));
+  step<Result>(
+    name: string,
+    run: () => Result,
+    options: StepOptions = {},
+  ): Promise<Stored<Awaited<Result>>> {
+    return this.#openCalls().step(name, run, options) as Promise<Stored<Awaited<Result>>>;
   }
 
   /** Wait without a worker. The handler then runs again from its start, and skips stored steps. */
-  sleep(name: string, durationMs: number): Promise<void> {
-    return allowLateAwait(this.#openSteps().sleep(name, durationMs));
+  sleep(name: string, durationMs: number, options: Withdrawable = {}): Promise<void> {
+    return this.#openCalls().sleep(name, durationMs, options) as Promise<void>;
   }
 
   /** Wait like `sleep` for the value of `Client.sendSignal`. Return undefined after the timeout. */
-  waitFor<Value = unknown>(name: string): Promise<Value>;
   waitFor<Value = unknown>(
     name: string,
-    options: { timeoutMs?: number | undefined },
-  ): Promise<Value | undefined>;
-  waitFor(name: string, options = {}): Promise<unknown> {
-    return allowLateAwait(this.#openSteps().waitFor(name, options));
+    options?: WaitForOptions & { timeoutMs?: never },
+  ): Promise<Value>;
+  waitFor<Value = unknown>(name: string, options: WaitForOptions): Promise<Value | undefined>;
+  waitFor(name: string, options: WaitForOptions = {}): Promise<unknown> {
+    return this.#openCalls().waitFor(name, options);
   }
 
   /** Put a child job, unless an earlier attempt has done so. `name` is as for a step. */
@@ -125,11 +137,19 @@ export class Job<Data = Untyped, Tubes = Untyped, Tube = string> extends Content
     tube: Next,
     options: Payload<Tubes[Next]> & ChildOptions,
   ): Promise<Child> {
-    return allowLateAwait(this.#openSteps().spawn(name, tube, options as Payload & ChildOptions));
+    return this.#openCalls().spawn(name, tube, options as Payload & ChildOptions);
   }
 
-  #openSteps(): Steps {
-    this.#steps ??= new Steps(this.#context.openJournal());
-    return this.#steps;
+  /**
+   * Call `run`, whose steps, waits and children also succeed after the job was cancelled. All other
+   * calls then reject with `Cancelled`. If the handler throws afterwards, it is not retried.
+   */
+  cleanUp<Result>(run: () => Result): Promise<Awaited<Result>> {
+    return this.#openCalls().cleanUp(run);
+  }
+
+  #openCalls(): Calls {
+    this.#calls ??= new Calls(this.#context.openSteps());
+    return this.#calls;
   }
 }

@@ -5,12 +5,15 @@ import { isNativeError, isUint8Array } from "node:util/types";
 import { stringify } from "./core/json.js";
 import type { Change, Delivery, Failure } from "./core/protocol.js";
 import * as protocol from "./core/protocol.js";
-import { OverQuota, ResultGone, StepFailed, TubeFull } from "./errors.js";
+import { Cancelled, OverQuota, ResultGone, StepFailed, TubeFull } from "./errors.js";
 import { kindOf, type Retry, type Snooze } from "./verdicts.js";
 
 const MAX_MESSAGE_LENGTH = 1024;
 const MAX_STACK_LENGTH = 4096;
 const MAX_CAUSES = 4;
+
+/** The errors behind final failures. As a `cause`, they would differ between attempts. */
+const origins = new WeakMap<StepFailed, unknown>();
 
 export type Ending<T = unknown> = { value: T } | { thrown: unknown };
 
@@ -27,9 +30,10 @@ export function toOutcome(
   thrown: unknown,
   step: string,
 ): { change: Change; isFailure: boolean } {
-  if (isStepFailed(thrown)) {
-    const { stack } = describe(thrown.cause ?? thrown);
-    const change = protocol.deadLetter(job, inStep(thrown.step, { message: thrown.error, stack }));
+  const final = findStepFailed(thrown);
+  if (final) {
+    const { stack } = describe(origins.get(final) ?? final);
+    const change = protocol.deadLetter(job, inStep(final.step, { message: final.error, stack }));
     return { change, isFailure: true };
   }
   const failure = step ? inStep(step, describe(thrown)) : describe(thrown);
@@ -53,13 +57,30 @@ export function verdictFor(thrown: unknown): ReturnType<typeof kindOf> {
 }
 
 /** The dashboard and the commands find the failed step by this prefix. */
-function inStep(step: string, { message, stack }: Failure): Failure {
+export function inStep(step: string, { message, stack }: Failure): Failure {
   return { message: shorten(`step ${JSON.stringify(step)}: ${message}`), stack };
 }
 
+/** Record the error whose stack explains `failure`, and return the failure. */
+export function withOrigin(failure: StepFailed, thrown: unknown): StepFailed {
+  origins.set(failure, thrown);
+  return failure;
+}
+
+/** Return the `StepFailed` that was thrown, directly or by `Promise.any`. */
+export function findStepFailed(thrown: unknown): StepFailed | undefined {
+  return listReasons(thrown).find((each) => each instanceof StepFailed);
+}
+
+export function isCancelled(thrown: unknown): boolean {
+  return listReasons(thrown).some((each) => each instanceof Cancelled);
+}
+
 /** Unlike `instanceof`, this accepts a revoked proxy. */
-export function isStepFailed(thrown: unknown): thrown is StepFailed {
-  return isNativeError(thrown) && thrown instanceof StepFailed;
+function listReasons(thrown: unknown): Error[] {
+  if (!isNativeError(thrown)) return [];
+  const isAggregate = thrown instanceof AggregateError && Array.isArray(thrown.errors);
+  return isAggregate ? (thrown as AggregateError).errors.filter(isNativeError) : [thrown];
 }
 
 export function lacksRoom(error: unknown): boolean {
@@ -89,6 +110,14 @@ export function describe(thrown: unknown): Failure {
   } catch {
     return { message: "the handler threw a value that cannot be described", stack: "" };
   }
+}
+
+/** Return the text of a step's error, and the name of its class. */
+export function describeTry(thrown: unknown): { error: string; kind: string } {
+  let kind = "";
+  // A subclass of Error need not set its name, and a DOMException has only its name.
+  if (isError(thrown)) kind = thrown.name === "Error" ? thrown.constructor?.name : thrown.name;
+  return { error: describe(thrown).message, kind: String(kind) };
 }
 
 /** Return the first `errors` of an AggregateError, whose own message is often empty. */

@@ -62,8 +62,8 @@ export interface ParentOptions extends JobOptions, Pick<PutManyOptions, "idempot
 
 export interface UniqueOptions {
   key: string;
-  /** When the key becomes free. The default is "deleted". */
-  until?: "deleted" | "reserved" | undefined;
+  /** When the key becomes free. The default is "deleted". "forgotten" is `retainMs` later. */
+  until?: "deleted" | "reserved" | "forgotten" | undefined;
   /** The longest time for which the key blocks other jobs. */
   forMs?: number | undefined;
   /** Whether the new job replaces the existing one. */
@@ -166,11 +166,12 @@ function toUnique(unique: string | UniqueOptions): Unique {
   check.record("unique", options, "a string or an object with a key");
   check.checkOptions(options, ["key", "until", "forMs", "replace", "maxDelayMs"]);
   const { key, until = "deleted", forMs, replace, maxDelayMs } = options;
-  return [
+  const fields = [
     check.key("unique", key),
-    check.choice(["deleted", "reserved"], "until", until) === "reserved",
+    check.choice(["deleted", "reserved", "forgotten"], "until", until) === "reserved",
     check.limit("forMs", forMs),
     Boolean(replace),
     check.limit("maxDelayMs", maxDelayMs),
-  ];
+  ] as const;
+  return until === "forgotten" ? [...fields, true] : fields;
 }

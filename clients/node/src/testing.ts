@@ -1,11 +1,13 @@
+import { setImmediate as nextTurn } from "node:timers/promises";
 import * as check from "./arguments.js";
 import { Content } from "./core/content.js";
 import type { Children, NewJob, Outcome, Put } from "./core/protocol.js";
-import { ChildFailed, StepFailed } from "./errors.js";
+import { Cancelled, ChildFailed, StepFailed } from "./errors.js";
 import { Job, type JobContext, type Untyped } from "./job.js";
-import { describe, isError } from "./outcomes.js";
+import { describeTry, isError } from "./outcomes.js";
 import { type JobOptions, type Payload, toJob } from "./puts.js";
-import { encode, type Journal } from "./steps.js";
+import { encode, type Performer } from "./steps/calls.js";
+import type { Operation, Wait } from "./steps/operations.js";
 
 export interface MakeJobOptions<Tube>
   extends Pick<JobOptions, "priority" | "group" | "headers" | "parent"> {
@@ -17,7 +19,10 @@ export interface MakeJobOptions<Tube>
   /** The numbers of children by outcome, which make the job a parent. */
   children?: Partial<Record<Outcome, number>>;
   signal?: AbortSignal;
-  /** The values of signals, children and steps to skip, by name. An Error is a final failure. */
+  /**
+   * The values of signals, children and steps to skip, by name. An Error is a final failure, and a
+   * mailbox has an array. A `Cancelled` cancels the job at that call.
+   */
   stored?: Readonly<Record<string, unknown>>;
 }
 
@@ -53,36 +58,59 @@ export function makeJob<Data, Tube extends string = string>(
     signal: signal ?? new AbortController().signal,
     reportProgress: (fraction, text) => record.progress.push({ fraction, text }),
     addSuccessor: (put) => record.successors.push(toRecord(put)),
-    openJournal: () => makeJournal(new Map(Object.entries(stored)), id, record.spawned),
+    openSteps: () => makePerformer(new Map(Object.entries(stored)), id, record.spawned),
   };
   return Object.assign(new Job<Data, Untyped, Tube>(context), record);
 }
 
-/** Return a journal in which steps run, and sleeps and timeouts end at once. */
-function makeJournal(
+/** Return a performer in which steps run, and sleeps and timeouts end after them. */
+function makePerformer(
   stored: Map<string, unknown>,
   parent: number,
   spawned: RecordedJob[],
-): Journal {
-  const find = (name: string, toFailure: (error: string) => Error) => {
+): Performer {
+  const readCounts = new Map<string, number>();
+  let [isCancelled, callCount] = [false, 0];
+  const find = (name: string, toError: (failure: ReturnType<typeof describeTry>) => Error) => {
     const value = stored.get(name);
-    if (isError(value)) throw toFailure(describe(value).message);
+    if (isError(value)) throw toError(describeTry(value));
     return encode(value, `stored.${name}`);
   };
-  return {
-    step: async (name, run) =>
-      stored.has(name) ? find(name, (error) => new StepFailed(name, error)) : run(),
-    async wait(name, timeoutMs) {
-      if (stored.has(name) || timeoutMs !== Infinity)
-        return encode(stored.get(name), `stored.${name}`);
-      throw new Error(
-        `the wait for "${name}" would never end; pass its value in the option stored`,
-      );
-    },
-    spawn: async (_name, put) => parent + spawned.push(toRecord(put)),
-    join: async (name, id) => find(name, (error) => new ChildFailed(name, id, "dead", error)),
-    reject() {},
+  const wait = async ({ kind, name, timeoutMs }: Wait) => {
+    const values = kind === "mailbox" ? (stored.get(name) ?? []) : [stored.get(name)];
+    const index = kind === "mailbox" ? (readCounts.get(name) ?? 0) : 0;
+    if (!Array.isArray(values)) throw check.invalid(`stored.${name}`, "an array", values);
+    if (stored.has(name) && index < values.length) {
+      readCounts.set(name, index + 1);
+      return encode(values[index], `stored.${name}`);
+    }
+    // In a race, a value wins against a timeout, and a timeout against an endless wait.
+    await nextTurn();
+    if (timeoutMs !== Infinity) return encode(undefined);
+    for (let seen = -1; seen < callCount; await nextTurn()) seen = callCount;
+    throw new Error(`the wait for "${name}" would never end; pass its value in the option stored`);
   };
+  const perform = async (operation: Operation) => {
+    const { name } = operation;
+    callCount++;
+    isCancelled ||= stored.get(name) instanceof Cancelled;
+    if (isCancelled && !operation.isCleanup) throw new Cancelled();
+    switch (operation.kind) {
+      case "step":
+        if (!stored.has(name)) return operation.run(undefined);
+        return find(name, ({ error, kind }) => new StepFailed(name, error, kind));
+      case "spawn":
+        return encode(parent + spawned.push(toRecord(operation.put)));
+      case "join":
+        return find(name, ({ error }) => new ChildFailed(name, operation.id, "dead", error));
+      default:
+        operation.signal?.addEventListener("abort", () => {
+          operation.isWithdrawn = true;
+        });
+        return wait(operation);
+    }
+  };
+  return { perform, reject() {} };
 }
 
 function toRecord({ tube, jobs, headers }: Put): RecordedJob {

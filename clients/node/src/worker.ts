@@ -43,7 +43,7 @@ export interface WorkerEvents<J = Job, Result = unknown> {
   completed: [job: J, result: Result];
   /** The job waits without a worker for the checkpoint `awaits`, such as "signal:approval". */
   suspended: [job: J, awaits: string];
-  /** The cluster has recorded a failed attempt. Without a listener, it is logged. */
+  /** The cluster has recorded a failed attempt or try. Without a listener, it is logged. */
   failed: [job: J, error: Error];
   /** The failed attempt was the job's last, or its error is final. This follows `failed`. */
   dead: [job: J, error: Error];
@@ -92,6 +92,7 @@ export class Worker<J = Job, Result = unknown> extends EventEmitter<WorkerEvents
         start: (reservation) =>
           this.#inOwnContext(() => this.#start(new Attempt(host, reservation))),
         abort: (reservation, reason) => this.#attempts.get(reservation)?.abort(reason),
+        signalStored: (reservation, count) => this.#attempts.get(reservation)?.signalStored(count),
         // No listener may run between the decision to start a job and the call of its handler.
         error: (error) => queueMicrotask(() => this.#reportError(error)),
       },
@@ -103,8 +104,8 @@ export class Worker<J = Job, Result = unknown> extends EventEmitter<WorkerEvents
       handler: (job) => handler(job as J),
       completed: (job, result) => this.#notify("completed", [job, result]),
       suspended: (job, awaits) => this.#notify("suspended", [job, awaits]),
-      failed: (job, error, isDead, step) => {
-        this.#reportFailure(job, error, step);
+      failed: (job, error, isDead, step, count) => {
+        this.#reportFailure(job, error, step, count);
         if (isDead) this.#notify("dead", [job, error]);
       },
       error: (error) => this.#reportError(error),
@@ -182,10 +183,10 @@ export class Worker<J = Job, Result = unknown> extends EventEmitter<WorkerEvents
     clearTimeout(timer);
   }
 
-  #reportFailure(job: Job, error: Error, step: string): void {
+  #reportFailure(job: Job, error: Error, step: string, count = job.attempt): void {
     if (this.#notify("failed", [job, error])) return;
     const { message, stack } = describe(error);
-    const attempt = `attempt ${job.attempt}${step && ` in step "${step}"`}`;
+    const attempt = `attempt ${count}${step && ` in step "${step}"`}`;
     this.#log(`job ${job.id} in tube ${job.tube} failed ${attempt}: ${stack || message}`);
   }
 

@@ -7,7 +7,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { setFlagsFromString } from "node:v8";
 import { runInNewContext } from "node:vm";
 import { Bury, ChildFailed, DeadLetter, NotFound, Retry, Snooze, StepFailed } from "raftd";
-import { AttemptJournal } from "../dist/journal.js";
+import { Runner } from "../dist/steps/runner.js";
 import { Cluster, collect, until } from "./cluster.mjs";
 import { startProxy } from "./proxy.mjs";
 

@@ -3,7 +3,14 @@
 import { isMap, isUint8Array } from "node:util/types";
 
 export type Value =
-  null | boolean | number | bigint | string | Uint8Array | readonly Value[] | Map<Value, Value>;
+  | null
+  | boolean
+  | number
+  | bigint
+  | string
+  | Uint8Array
+  | readonly Value[]
+  | ReadonlyMap<Value, Value>;
 
 /** Encode a value. An unpaired surrogate becomes U+FFFD, so all strings are valid UTF-8. */
 export function encode(value: Value): Buffer {
@@ -46,8 +53,9 @@ class Writer {
       this.#container(0x80, 0xde, value.size);
       for (const item of [...value].flat()) this.write(item);
     } else {
-      this.#container(0x90, 0xdc, value.length);
-      for (const item of value) this.write(item);
+      const items = value as readonly Value[];
+      this.#container(0x90, 0xdc, items.length);
+      for (const item of items) this.write(item);
     }
   }
 

@@ -16,6 +16,8 @@ export const MIN_LEVEL = 12;
 const RESULTS_LEVEL = 13;
 /** From this level on, a worker can have time to stop a handler after its time limit. */
 const STOP_LEVEL = 13;
+/** From this level on, there are mailboxes, lasting keys and reads of steps. */
+const WORKFLOWS_LEVEL = 13;
 export const MAX_CREDIT = 1000;
 export const MAX_JOBS_PER_PUT = 1000;
 export const MAX_JOBS_PER_OPERATION = 400;
@@ -98,6 +100,11 @@ export function toError([tag, ...fields]: Fields): errors.RaftdError | undefined
       return new (FAILURES[fields[0]] ?? errors.Refused)(fields[1]);
     case 76:
       return new (fields[0] === "disk" ? errors.DiskFull : errors.MemoryFull)(fields[2]);
+    case 100:
+      return new errors.Refused(
+        `until: "forgotten" keeps the key for retainMs after the job's end, but the policy of ` +
+          `tube ${fields[0]} has no retainMs above 0`,
+      );
     default:
       return undefined;
   }
@@ -187,6 +194,7 @@ export type Unique = readonly [
   forMs: number,
   replaces: boolean,
   maxDelayMs: number,
+  ...isLasting: true[],
 ];
 
 export interface Put {
@@ -225,7 +233,12 @@ export function put(put: Put): Request<number[]> {
     ...(put.idempotencyKey ? CHOSEN_KEY : []),
   ];
   const parse = ([, first, length]: Fields) => Array.from({ length }, (_, index) => first + index);
-  return { kind: "operation", fields, put, parse, toError: (reply) => toParentError(reply, [put]) };
+  const toError = (reply: Fields) => toParentError(reply, [put]);
+  return { kind: "operation", fields, put, parse, toError, level: findLevel([put]) };
+}
+
+function findLevel(puts: readonly Put[]): number {
+  return puts.some(({ unique }) => unique?.[5]) ? WORKFLOWS_LEVEL : MIN_LEVEL;
 }
 
 function toParentError([tag]: Fields, puts: readonly Put[]): errors.RaftdError | undefined {
@@ -271,6 +284,10 @@ export interface Delivery {
   readonly isLastAttempt: boolean;
   /** The number of checkpoints, or undefined if the job must not begin its steps. */
   readonly checkpoints: number | undefined;
+  /** Whether the job was cancelled after its steps had begun, and runs only to clean up. */
+  readonly needsCleanup: boolean;
+  /** Whether the job must be postponed instead of starting a step or a child. */
+  readonly mustPause: boolean;
 }
 
 /** The number of a parent's children: in total, not yet ended, and by outcome. */
@@ -305,6 +322,8 @@ function toDelivery(fields: Fields): Delivery {
     createdMs: fields[15],
     isLastAttempt: fields[16],
     checkpoints: fields[17] ?? undefined,
+    needsCleanup: fields[19] ?? false,
+    mustPause: fields[20] ?? false,
   };
 }
 
@@ -312,7 +331,8 @@ function toDelivery(fields: Fields): Delivery {
 export type Push =
   | { type: "job"; subscription: number; number: number; delivery: Delivery }
   | { type: "end"; subscription: number; error: errors.RaftdError }
-  | { type: "stop"; token: number; reason: "cancelled" | "timeLimit" };
+  | { type: "stop"; token: number; reason: "cancelled" | "timeLimit" }
+  | { type: "signal"; token: number; count: number };
 
 export function toPush(subscription: number, reply: Fields): Push | undefined {
   if (reply[0] === 25) {
@@ -322,6 +342,7 @@ export function toPush(subscription: number, reply: Fields): Push | undefined {
     const reason = reply[3] === "cancelled" ? "cancelled" : "timeLimit";
     return { type: "stop", token: reply[2], reason };
   }
+  if (reply[0] === 96) return { type: "signal", token: reply[2], count: reply[3] };
   const error = toError(reply);
   return error && { type: "end", subscription, error };
 }
@@ -361,10 +382,24 @@ function change(tag: number, jobs: readonly Delivery[], ...fields: Value[]): Cha
 }
 
 export const touch = (jobs: readonly Delivery[]) => ({ ...change(10, jobs), isUrgent: true });
-export const release = (jobs: readonly Delivery[]) => change(7, jobs);
-export const remove = (jobs: readonly Delivery[], result: Result = EMPTY) =>
-  typeof result === "string" ? change(6, jobs, EMPTY, null, result) : change(6, jobs, result);
+/** Give jobs back. Without its last field, a release would end a clean-up. */
+export const release = (jobs: readonly Delivery[]) =>
+  jobs.some((job) => job.needsCleanup)
+    ? change(7, jobs, 0, null, false, null, true)
+    : change(7, jobs);
 export const snooze = (job: Delivery, delayMs: number) => change(7, [job], delayMs, null, true);
+
+/** For each name of a signal, the number of its values that a job has read. */
+export type ReadSignals = ReadonlyMap<string, number>;
+
+export function remove(
+  jobs: readonly Delivery[],
+  result: Result = EMPTY,
+  read?: ReadSignals,
+): Change {
+  const [body, unsent] = typeof result === "string" ? [EMPTY, result] : [result, ""];
+  return unsent || read ? change(6, jobs, body, null, unsent, read ?? null) : change(6, jobs, body);
+}
 
 /** With `stopMs`, a job stays reserved for that time after its limit, or until it is failed. */
 export function startTimeLimit(jobs: readonly Delivery[], stopMs: number, level: number): Change {
@@ -390,15 +425,20 @@ export function deadLetter(job: Delivery, { message, stack }: Failure): Change {
 }
 
 /** Delete a job and put its successors, or do neither. */
-export function removeAndPut(job: Delivery, puts: readonly Put[], result: Result = EMPTY): Change {
-  const last = typeof result === "string" ? [EMPTY, result] : [result];
+export function removeAndPut(
+  job: Delivery,
+  puts: readonly Put[],
+  result: Result | undefined,
+  read: ReadSignals,
+): Change {
+  const last = typeof result === "string" ? [EMPTY, result, read] : [result ?? EMPTY, "", read];
   const fields = () => [28, [job.id, job.token], puts.map((one) => put(one).fields()), ...last];
   const parse = ([tag, ids]: Fields) => (tag === 26 ? ids : []);
   const toError = (reply: Fields) =>
     reply[0] === 19
       ? new errors.KeyReused("another job holds the unique key of a successor")
       : toParentError(reply, puts);
-  return { kind: "operation", fields, parse, toError };
+  return { kind: "operation", fields, parse, toError, level: findLevel(puts) };
 }
 
 // -- steps ----------------------------------------------------------------------------------------
@@ -408,6 +448,9 @@ export interface Checkpointed {
   readonly isStored: boolean;
   readonly child: number;
   readonly isLastAttempt: boolean;
+  /** The number of the job's checkpoints if this one is new, or else 0. */
+  readonly count: number;
+  readonly mustPause: boolean;
 }
 
 /** Store a value, or put a child and store its ID. */
@@ -415,29 +458,51 @@ export function checkpoint(
   job: Delivery,
   name: string,
   value: Buffer | Put,
-  resetsAttempts: boolean,
-  runMs: number,
+  options: { resetsAttempts: boolean; runMs: number; isKept: boolean },
 ): Request<Checkpointed> {
+  const last = [options.resetsAttempts, Math.round(options.runMs), false, options.isKept];
   const content = () => (Buffer.isBuffer(value) ? [value, null] : [EMPTY, put(value).fields()]);
   return {
     kind: "operation",
-    fields: () => [32, [job.id, job.token], name, ...content(), resetsAttempts, Math.round(runMs)],
-    parse: ([, isStored, child, isLastAttempt]) => ({ isStored, child, isLastAttempt }),
+    fields: () => [32, [job.id, job.token], name, ...content(), ...last],
+    level: options.isKept ? WORKFLOWS_LEVEL : MIN_LEVEL,
+    parse: ([, isStored, child, isLastAttempt, count = 0, mustPause = false]) => ({
+      isStored,
+      child,
+      isLastAttempt,
+      count,
+      mustPause,
+    }),
     toError: ([tag]) =>
       tag === 10 ? new errors.LostReservation("the reservation has ended") : undefined,
   };
 }
 
-/** Delay a job until a signal, the end of its `children`, or more than `seen` checkpoints. */
-export function suspend(
-  job: Delivery,
-  delayMs: number,
-  name: string,
-  seen: number,
-  children: boolean,
-): Change {
+/** The events that end the delay of a suspended job, besides any signal. */
+export interface Wakeup {
+  /** The checkpoint for which the job waits, and those of its other branches. */
+  readonly name: string;
+  readonly others: readonly string[];
+  /** There is no delay if the job has more checkpoints than this. */
+  readonly seen: number;
+  /** Whether the end of the last child wakes the job, and the children that each wake it. */
+  readonly children: boolean;
+  readonly childIds: readonly number[];
+}
+
+/** Suspend a job. `failure` is recorded, but does not count as a failed attempt. */
+export function suspend(job: Delivery, delayMs: number, wakeup: Wakeup, failure?: Failure): Change {
+  const { name, seen, children, others, childIds } = wakeup;
   const clampedMs = Math.ceil(Math.min(Math.max(0, delayMs), MAX_DURATION_MS));
-  return change(7, [job], clampedMs, null, true, [name, seen, children]);
+  const fields = (level = LEVEL) => {
+    // A node rejects a wake-up with a field that it does not know.
+    const until = [name, seen, children, ...(level < WORKFLOWS_LEVEL ? [] : [others, childIds])];
+    const request = failure
+      ? change(8, [job], clampedMs, failure.message, false, false, failure.stack, false, until)
+      : change(7, [job], clampedMs, null, true, until);
+    return request.fields();
+  };
+  return { ...change(7, [job]), fields, level: childIds.length ? WORKFLOWS_LEVEL : MIN_LEVEL };
 }
 
 /** Let a job run again later, without a failed attempt. */
@@ -446,17 +511,24 @@ export function postpone(job: Delivery, reason: string): Change {
 }
 
 /** Send a signal. The result is whether the job has this value. */
-export function signal(id: number, name: string, body: Buffer): Request<boolean> {
+export function signal(
+  id: number,
+  name: string,
+  body: Buffer,
+  repeats: boolean,
+  key: string,
+): Request<boolean> {
   const problem = `job ${id} does not exist, or ended long ago`;
   return {
-    ...operation([33, id, name, body], ([, isStored]) => isStored),
+    ...operation([33, id, name, body, repeats, key], ([, isStored]) => isStored),
+    level: repeats || key ? WORKFLOWS_LEVEL : MIN_LEVEL,
     toError: ([tag]) => (tag === 10 ? new errors.NotFound(problem) : undefined),
   };
 }
 
 /** A value that a job has stored. The body is empty once the job has ended. */
 export interface CheckpointInfo extends Content {
-  /** Starts with `step:`, `failure:`, `signal:`, `deadline:`, `child:` or `result:`. */
+  /** The kind of the checkpoint and the application's name, such as `step:charge`. */
   name: string;
   ageMs: number;
   /** The running time of a step. */
@@ -480,6 +552,41 @@ export function checkpoints(
     ]),
     toError: ([tag, page]) => (tag === 91 && !page ? new errors.NotFound(problem) : undefined),
   };
+}
+
+/** Some values of a step. `after` continues behind them. */
+export interface StepValues {
+  readonly values: Buffer[];
+  readonly after: number;
+  readonly total: number;
+  readonly hasEnded: boolean;
+}
+
+/** Return the values of a step that follow the first `after`, or with -1 the newest. */
+export function stepValues(id: number, name: string, after: number): Request<StepValues> {
+  const problem = `job ${id} does not exist, or ended long ago`;
+  const parse = ([, values, after, total, hasEnded]: Fields) => ({
+    values,
+    after,
+    total,
+    hasEnded,
+  });
+  return {
+    ...read([101, id, name, after], parse),
+    level: WORKFLOWS_LEVEL,
+    toError: ([tag, values]) => (tag === 102 && !values ? new errors.NotFound(problem) : undefined),
+  };
+}
+
+/** Wait until a job has more than `after` values of a step, or has ended. */
+export function waitForStep(
+  id: number,
+  name: string,
+  after: number,
+  timeoutMs: number,
+): Request<void> {
+  const fields = () => [36, id, timeoutMs, null, after, name];
+  return { kind: "wait", fields, parse: ignore, level: WORKFLOWS_LEVEL };
 }
 
 // -- reading --------------------------------------------------------------------------------------
@@ -515,7 +622,7 @@ export interface AnyJobInfo<Data = unknown> extends Content<Data> {
   origin: string;
   /** The number of its failed attempts there. In a dead letter tube, `failures` starts at 0. */
   failuresAtDeath: number;
-  /** Whether the job was cancelled, and its worker has not stopped yet. */
+  /** Whether the job was cancelled, and has not stopped or cleaned up yet. */
   isCancelled: boolean;
   parent: number | undefined;
   children: Children | undefined;
@@ -531,6 +638,8 @@ export interface AnyJobInfo<Data = unknown> extends Content<Data> {
   checkpoints: number;
   /** The checkpoint for which a suspended job waits, such as "signal:approval", or "". */
   awaits: string;
+  /** The checkpoints for which its other branches wait. */
+  otherAwaits: string[];
 }
 
 export function toDate(ms: number | undefined): Date | undefined {
@@ -550,7 +659,7 @@ function toJobInfo<Data>(job: Fields): JobInfo<Data> {
     ...{ createdAt: new Date(createdMs), startedAt: toDate(startedMs) },
     ...{ finishedAt: toDate(finishedMs), outcome: outcome || undefined, isBodyCut },
     result: result?.length ? new Content(result) : undefined,
-    ...{ checkpoints: job[44] ?? 0, awaits: job[45] ?? "" },
+    ...{ checkpoints: job[44] ?? 0, awaits: job[45] ?? "", otherAwaits: job[48] ?? [] },
   });
 }
 

@@ -58,6 +58,8 @@ export interface Consumer {
   /** Call the handler of a job now, and `free` and `forget` when it has ended. */
   start(job: Reservation): void;
   abort(job: Reservation, reason: AbortReason): void;
+  /** A signal has arrived, and the job now has `count` checkpoints. */
+  signalStored(job: Reservation, count: number): void;
   error(error: RaftdError): void;
 }
 
@@ -203,9 +205,12 @@ export class Subscription implements SessionListener {
 
   pushed(push: Push): void {
     const stream = this.#stream;
-    if (push.type === "stop") {
+    if (push.type === "signal") {
       const job = this.#held.get(push.token);
-      if (!job) return;
+      if (job) this.consumer.signalStored(job, push.count);
+    } else if (push.type === "stop") {
+      const job = this.#held.get(push.token);
+      if (!job || (job.needsCleanup && push.reason === "cancelled")) return;
       if (push.reason === "timeLimit") this.#lose(job, push.reason);
       else if (this.#waiting.includes(job)) this.#releaseWaiting((other) => other === job);
       else this.consumer.abort(job, push.reason);
@@ -364,7 +369,7 @@ export class Subscription implements SessionListener {
   #canStart(job: Reservation): boolean {
     const { now } = this.session.clock;
     const hasExpired = now >= job.arrivedAt + job.ttlLeftMs || now >= job.touchedAt + job.ttrMs;
-    return !job.isCancelled && !hasExpired;
+    return (!job.isCancelled || job.needsCleanup) && !hasExpired;
   }
 
   /** Touch the jobs that are due, except the waiting jobs for which it may be too late. */

@@ -1,0 +1,411 @@
+/**
+ * The driver of a journal: it performs the journal's actions, and ends the attempt.
+ *
+ * Each turn of the event loop returns at most one result, so the handler has run as far as it can
+ * before the next action is chosen. When the attempt ends, all open and later calls reject with
+ * `Halted`. That unwinds the handler, and frees its locks and its places in a limiter.
+ */
+
+import { AsyncResource } from "node:async_hooks";
+import type { Change, Wakeup } from "../core/protocol.js";
+import * as protocol from "../core/protocol.js";
+import { Halted, JobAborted, ResultGone, TimedOut } from "../errors.js";
+import {
+  describe,
+  type Ending,
+  findStepFailed,
+  inStep,
+  isCancelled,
+  lacksRoom,
+} from "../outcomes.js";
+import { type Tracing, tracePut } from "../tracing.js";
+import { DeadLetter, kindOf } from "../verdicts.js";
+import type { Performer } from "./calls.js";
+import { NO_KEY, toId, toName } from "./checkpoints.js";
+import { type Action, Journal, POLL_MS, QUIET_MS } from "./journal.js";
+import type { Join, Operation, Spawn, Work } from "./operations.js";
+import { type StepHost, StepRunner } from "./step_runner.js";
+import { Store } from "./store.js";
+import { afterMicrotasks, rejectQuietly } from "./unwinding.js";
+
+/** The time between the checks of a child while the job is running. */
+const CHECK_MS = 1000;
+const MAX_TIMER_MS = 2 ** 31 - 1;
+/** After this many calls, a handler evidently catches `Halted` or `Cancelled` in an endless loop. */
+const MAX_FUTILE_CALLS = 100_000;
+
+const TOO_FULL = "steps must wait until other jobs have finished, because the memory is full";
+
+export interface RunnerHost extends StepHost {
+  readonly tracing: Tracing | undefined;
+  /** Whether the worker is stopping, so that the job should be handed back after a step. */
+  readonly isStopping: boolean;
+  /** The last call of the handler outside of steps that a later attempt would repeat, or "". */
+  readonly bareCall: string;
+  /** The handler and its steps have ended, or the attempt ends without the handler. */
+  stepsEnded(conclusion: Conclusion): void;
+}
+
+/** The operation that hands back a job which is neither done nor failed. */
+export interface Pause {
+  readonly change: Change;
+  /** The checkpoint for which a suspended job waits. */
+  readonly awaits?: string;
+}
+
+/** The end of an attempt. `step` is the name of the step that has failed it. */
+export type Conclusion = Ending & { readonly pause?: Pause; readonly step?: string };
+
+interface Caller {
+  resolve(body: Buffer): void;
+  reject(reason: unknown): void;
+  readonly context: AsyncResource;
+  readonly onAbort: (() => void) | undefined;
+}
+
+export class Runner implements Performer {
+  /** The pause of a job whose steps have exceeded the time limit of its last attempt. */
+  overdue: Promise<Change | undefined> | undefined;
+  /** The step that was running when the job's signal was aborted, or "". */
+  abortedStep = "";
+
+  readonly #journal: Journal;
+  readonly #store: Store;
+  readonly #steps: StepRunner;
+  readonly #callers = new Map<Operation, Caller>();
+  /** The calls that the journal does not know yet, because it is loading or the attempt ends. */
+  readonly #held: Operation[] = [];
+  #phase: "loading" | "running" | "ended" = "loading";
+  /** The reason for which no new work starts, and the ending of the handler. */
+  #stop: Conclusion | undefined;
+  #own: Ending | undefined;
+  /** The steps and children that have failed, or were open at the end, and need an `await`. */
+  readonly #unfinished: Operation[] = [];
+  #hasCleanedUp = false;
+  #futileCalls = 0;
+  #isUnwinding = false;
+  #isScheduled = false;
+  #timer: NodeJS.Timeout | undefined;
+
+  constructor(private readonly host: RunnerHost) {
+    this.#journal = new Journal(Boolean(host.reservation.children?.pending));
+    this.#store = new Store(host, this.#journal);
+    this.#steps = new StepRunner(host, this.#journal, this.#store);
+    void this.#guard("", this.#load()).then(() => {
+      this.#phase = "running";
+      for (const operation of this.#held.splice(0)) this.#open(operation);
+    });
+  }
+
+  get readSignals(): ReadonlyMap<string, number> {
+    return this.#journal.readSignals;
+  }
+
+  async #load(): Promise<void> {
+    const { checkpoints, needsCleanup, tube } = this.host.reservation;
+    if (checkpoints) await this.#store.load();
+    if (needsCleanup && !this.#journal.checkpoints.find("cancel", NO_KEY)) {
+      await this.#store.save(toName("cancel", NO_KEY), protocol.EMPTY);
+    }
+    this.#journal.loaded(tube);
+  }
+
+  // -- calls of the handler -----------------------------------------------------------------------
+
+  perform(operation: Operation): Promise<Buffer> {
+    return new Promise((resolve, reject) => {
+      const { signal } = operation;
+      const onAbort = signal && (() => this.#withdraw(operation, signal.reason));
+      const context = new AsyncResource("raftd.step");
+      this.#callers.set(operation, { resolve, reject, context, onAbort });
+      if (onAbort) signal?.addEventListener("abort", onAbort);
+      if (signal?.aborted) onAbort?.();
+      else this.#open(operation);
+      this.#schedule();
+    });
+  }
+
+  reject(mistake: DeadLetter, step: string): void {
+    this.#fail(mistake, step);
+  }
+
+  #open(operation: Operation): void {
+    if (!this.#callers.has(operation)) return;
+    if (this.#phase === "ended") this.#calledLate(operation);
+    if (this.#phase !== "running" || this.#own) {
+      this.#held.push(operation);
+      return;
+    }
+    const tube = this.#journal.inherited.get(toId(operation));
+    if (tube !== undefined) {
+      const problem = `the job has already used the name "${operation.name}" in tube ${tube}`;
+      this.#fail(new DeadLetter(`${problem}; give the steps of a dead letter their own names`));
+    }
+    this.#hasCleanedUp ||= operation.isCleanup;
+    this.#journal.called(operation, performance.now());
+    this.#schedule();
+  }
+
+  #calledLate({ name }: Operation): void {
+    if (this.#futileCalls++ || this.#isUnwinding || !this.#stop?.pause?.awaits) return;
+    this.host.warn(
+      `"${name}" cannot start until the job's wait has ended, because its branch has awaited ` +
+        `something outside of steps for more than ${QUIET_MS} ms; move that call into a step`,
+    );
+  }
+
+  #withdraw(operation: Operation, reason: unknown): void {
+    if (reason instanceof JobAborted) return; // the attempt is ending anyway
+    if (reason instanceof DOMException && reason.name === "TimeoutError") {
+      const problem = `the signal of "${operation.name}" is a timeout, which is not stored`;
+      this.#fail(new DeadLetter(`${problem}; use timeoutMs or timeLimitMs, or race with sleep`));
+      return;
+    }
+    operation.isWithdrawn = true;
+    if (this.#journal.isOpen(operation)) this.#journal.withdraw(operation);
+    this.#settle([operation], { thrown: reason });
+    this.#schedule();
+  }
+
+  #settle(operations: Operation[], outcome: Ending<Buffer>): void {
+    const settle = () => {
+      for (const operation of operations) {
+        const caller = this.#callers.get(operation);
+        this.#callers.delete(operation);
+        if (caller?.onAbort) operation.signal?.removeEventListener("abort", caller.onAbort);
+        if ("value" in outcome) caller?.resolve(outcome.value);
+        else caller?.reject(outcome.thrown);
+      }
+    };
+    if ("value" in outcome) settle();
+    else rejectQuietly(settle);
+  }
+
+  // -- events of the attempt ----------------------------------------------------------------------
+
+  /** A signal has arrived, and the job now has `count` checkpoints. */
+  signalStored(count: number): void {
+    if (this.#phase === "ended" || count <= this.#journal.checkpoints.stored.length) return;
+    void this.#guard("", this.#store.load());
+  }
+
+  aborted({ reason }: JobAborted): void {
+    const steps = this.#journal.runningSteps;
+    this.abortedStep ||= steps[0]?.name ?? "";
+    if (reason === "timeLimit" && this.host.isLastAttempt && steps.length && !this.#own) {
+      const thrown = new TimedOut(explainTimeLimit(this.host.reservation));
+      const saved = Promise.all(steps.map((step) => this.#steps.saveFailure(step, thrown)));
+      const wakeup = () => this.#journal.toImmediateWakeup(toName("step", steps[0] as Operation));
+      // The next attempt rejects with StepFailed, so the handler can undo its work.
+      this.overdue = saved.then(
+        () => this.#toSuspension(wakeup(), 0),
+        () => undefined,
+      );
+    }
+    this.#schedule();
+  }
+
+  /** The handler has returned or thrown. The steps that are running can still finish. */
+  handlerEnded(ending: Ending): void {
+    if (this.#phase === "ended") return;
+    this.#own = ending;
+    for (const operation of [...this.#journal.operations]) {
+      this.#held.push(operation);
+      this.#journal.withdraw(operation);
+    }
+    for (const operation of this.#held) this.#unfinished.push(operation);
+    this.#schedule();
+  }
+
+  // -- the actions --------------------------------------------------------------------------------
+
+  #schedule(): void {
+    if (this.#isScheduled) return;
+    this.#isScheduled = true;
+    setImmediate(() => {
+      this.#isScheduled = false;
+      clearTimeout(this.#timer);
+      this.#advance();
+    });
+  }
+
+  #advance(): void {
+    const { signal } = this.host;
+    if (this.#phase === "loading") return;
+    if (this.#phase === "ended") {
+      this.#unwind();
+    } else if (this.#own || this.#stop || (signal.aborted && this.#callers.size)) {
+      if (!this.#journal.isBusy) this.#end();
+    } else {
+      this.#perform(this.#journal.next(performance.now()));
+    }
+  }
+
+  #perform(action: Action): void {
+    if (action.type === "wait") {
+      const delayMs = Math.min(Math.ceil(action.until - performance.now()), MAX_TIMER_MS);
+      if (action.until !== Infinity) this.#timer = setTimeout(() => this.#schedule(), delayMs);
+      return;
+    }
+    if (action.type === "return") this.#return(action.operations, action.outcome());
+    else if (action.type === "start") for (const task of action.tasks) this.#start(...task);
+    else this.#suspend(action.wakeup, action.delayMs);
+    this.#schedule();
+  }
+
+  #return(operations: Operation[], outcome: Ending<Buffer>): void {
+    if ("thrown" in outcome && !isCancelled(outcome.thrown)) {
+      this.#unfinished.push(...operations);
+    } else if ("thrown" in outcome && ++this.#futileCalls >= MAX_FUTILE_CALLS) {
+      this.#fail(
+        new DeadLetter("the handler catches Cancelled in an endless loop; throw it again"),
+      );
+    }
+    this.#settle(operations, outcome);
+  }
+
+  #start(work: Work, operation?: Operation): void {
+    this.#stop ??= this.#findPause(work);
+    if (this.#stop) {
+      this.#journal.workEnded(work, operation);
+      return;
+    }
+    const context = operation && this.#callers.get(operation)?.context;
+    const done = context ? context.runInAsyncScope(() => this.#do(work)) : this.#do(work);
+    const step = work.type === "write" ? "" : (operation?.name ?? "");
+    void this.#guard(step, done).then(() => this.#journal.workEnded(work, operation));
+  }
+
+  async #do(work: Work): Promise<void> {
+    switch (work.type) {
+      case "write":
+        return await this.#store.save(work.name, work.body);
+      case "run":
+        return await this.#steps.run(work.step);
+      case "put":
+        return await this.#put(work.spawn);
+      case "check":
+        return await this.#check(work.join);
+    }
+  }
+
+  async #put(spawn: Spawn): Promise<void> {
+    try {
+      await this.#store.save(toName("child", spawn), tracePut(spawn.put, this.host.tracing));
+      this.#journal.hasPendingChildren = true;
+    } catch (error) {
+      if (!lacksRoom(error)) throw error;
+      // The job is suspended, because the children may need this worker to make room.
+      spawn.retryAt = performance.now() + POLL_MS;
+      this.host.warn(`waiting for room for the child "${spawn.name}": ${(error as Error).message}`);
+    }
+  }
+
+  async #check(join: Join): Promise<void> {
+    const { id, isForAll } = join;
+    const end = await this.#store.send(protocol.wait(id, 0));
+    if (end === "unknown") throw new ResultGone(`the outcome of the child, job ${id}, is unknown`);
+    if (end !== "pending" && end.resultGone) {
+      throw new ResultGone(`the child, job ${id}, is done, but ${end.error}`);
+    }
+    // A child that was replayed after its death has no parent that it could wake.
+    const isOrphan = end === "pending" && (isForAll || !this.#journal.hasPendingChildren);
+    [join.found, join.checkAt] = [isOrphan ? "orphan" : end, performance.now() + CHECK_MS];
+  }
+
+  /** Let an error of `work` end the attempt, and choose the next action after it. */
+  #guard(step: string, work: Promise<void>): Promise<void> {
+    return work.then(
+      () => this.#schedule(),
+      (thrown) => this.#fail(thrown, step),
+    );
+  }
+
+  // -- the end of the attempt ---------------------------------------------------------------------
+
+  /** End the attempt with an error. It replaces a pause, but not an earlier error. */
+  #fail(thrown: unknown, step = ""): void {
+    const isFirst = this.#phase !== "ended" && (!this.#stop || this.#stop.pause);
+    if (isFirst) this.#stop = { thrown, step };
+    this.#schedule();
+  }
+
+  /** Return the pause of a job that lacks room for `work`, or whose worker is stopping. */
+  #findPause({ type }: Work): Conclusion | undefined {
+    const { reservation: job, isStopping, attempt, isLastAttempt } = this.host;
+    const isLarge = type === "run" || type === "put";
+    let change: Change | undefined;
+    if (job.checkpoints === undefined || (isLarge && this.#store.mustPause)) {
+      this.host.warn(`postponed: ${TOO_FULL}`);
+      const isOnlyAttempt = isLastAttempt && attempt === 1; // a postponement would use it up
+      change = isOnlyAttempt ? protocol.snooze(job, POLL_MS) : protocol.postpone(job, TOO_FULL);
+    } else if (isLarge && isStopping && this.#store.hasAdvanced) {
+      change = protocol.snooze(job, 0);
+    }
+    return change && { value: undefined, pause: { change } };
+  }
+
+  #suspend(wakeup: Wakeup, delayMs: number): void {
+    const { bareCall } = this.host;
+    if (bareCall) {
+      const problem = `${bareCall} is outside of steps, so it would be repeated after each wait`;
+      this.#fail(new DeadLetter(`${problem}; call it in a step`));
+      return;
+    }
+    const pause = { change: this.#toSuspension(wakeup, delayMs), awaits: wakeup.name };
+    this.#stop = { value: undefined, pause };
+  }
+
+  #toSuspension(wakeup: Wakeup, delayMs: number): Change {
+    const step = this.#steps.lastFailed;
+    const failure = step && inStep(step.name, describe(step.thrown));
+    return protocol.suspend(this.host.reservation, delayMs, wakeup, failure);
+  }
+
+  #end(): void {
+    const conclusion = this.#conclude();
+    const [unreached] = this.#journal.unreached.values();
+    if (unreached && this.#store.hasAdvanced) {
+      this.host.warn(
+        `an earlier attempt has stored "${unreached.name}", but this attempt did not reach it; ` +
+          "names must be the same in each attempt, so compute a random value or a time in a step, " +
+          "and do not rename steps",
+      );
+    }
+    [this.#phase, this.#futileCalls] = ["ended", 0];
+    this.host.stepsEnded(conclusion);
+    this.#unwind();
+  }
+
+  #conclude(): Conclusion {
+    const [own, stop] = [this.#own, this.#stop];
+    if (stop && "thrown" in stop) return stop;
+    if (!own) return stop ?? { thrown: this.host.signal.reason };
+    if ("value" in own) {
+      const lost = this.#unfinished.find(
+        ({ kind, isAwaited }) => !isAwaited && (kind === "step" || kind === "spawn"),
+      );
+      if (!lost) return own;
+      return { thrown: new DeadLetter(`the handler has returned without awaiting "${lost.name}"`) };
+    }
+    const { thrown } = own;
+    if (this.host.reservation.needsCleanup && isCancelled(thrown)) return { value: undefined };
+    if (!this.#hasCleanedUp || kindOf(thrown) || findStepFailed(thrown)) return own;
+    // A retry could continue after the clean-up, and ship an order that it has refunded.
+    return { thrown: new DeadLetter(describe(thrown).message, { cause: thrown }) };
+  }
+
+  #unwind(): void {
+    this.#held.length = 0;
+    if (!this.#callers.size || this.#futileCalls >= MAX_FUTILE_CALLS) return;
+    this.#isUnwinding = true;
+    this.#settle([...this.#callers.keys()], { thrown: new Halted() });
+    afterMicrotasks(() => {
+      this.#isUnwinding = false;
+    });
+  }
+}
+
+export function explainTimeLimit({ timeLimitMs }: protocol.Delivery): string {
+  return `the time limit of ${timeLimitMs / 1000} s was exceeded`;
+}
