@@ -15,7 +15,14 @@ from raftd.cli.support.output import JsonFormat, print_rows, print_table, printa
 from raftd.cli.support.times import format_log_time
 from raftd.client.errors import NotFound, Refused, TimedOut
 from raftd.common.reporting import printable
-from raftd.protocol.wire.client import CheckpointsFound, JobEvents, JobEventsRequest
+from raftd.protocol.wire.client import (
+    CheckpointsFound,
+    JobEvents,
+    JobEventsRequest,
+    JobFound,
+    JobRequest,
+)
+from raftd.protocol.wire.client import JobInfo as WireJobInfo
 from raftd.protocol.wire.timeline import TimelineRow, build_timeline, to_timeline_request
 
 if TYPE_CHECKING:
@@ -80,21 +87,27 @@ def fetch_report(cluster: ClusterClient, id: int) -> JobReport:
     coverage = "" if is_complete else "earlier events are no longer in the node's memory"
     if job is None:
         return JobReport(events, coverage, ending=ending)
-    return JobReport(events, coverage, job.traceback, job, ending, _fetch_timeline(cluster, job))
+    return JobReport(events, coverage, job.traceback, job, ending, _fetch_timeline(cluster, id))
 
 
-def _fetch_timeline(cluster: ClusterClient, job: JobInfo) -> list[TimelineRow]:
+def _fetch_timeline(cluster: ClusterClient, id: int) -> list[TimelineRow]:
+    def find_job(id: int) -> WireJobInfo | None:
+        return cluster.request(JobRequest(1, id, True), JobFound).job
+
+    if (job := find_job(id)) is None:
+        return []
     found = None
     if job.checkpoints:
-        request = to_timeline_request(job.id, job.checkpoints)
+        request = to_timeline_request(id, job.checkpoints)
         found = cluster.request(request, CheckpointsFound).checkpoints
-    return build_timeline(found or [], job.age, job.awaits, job.error)
+    return build_timeline(job, found or [], find_job)
 
 
 def _format_row(row: TimelineRow) -> tuple[str, ...]:
-    kind = f"child {row.child}" if row.child else row.kind
+    name = row.name + f" #{row.number}" * (row.number > 1)
+    kind = f"child {row.child}" if row.child else f"try {row.attempt}" if row.attempt else row.kind
     duration = "" if row.duration_s is None else _format_span(row.duration_s)
-    return row.name, kind, row.state, f"+{_format_span(row.start_s)}", duration, row.value
+    return name, kind, row.state, f"+{_format_span(row.start_s)}", duration, row.value
 
 
 def _format_span(seconds: float) -> str:
@@ -115,6 +128,9 @@ def print_report(report: JobReport, form: JsonFormat | None) -> None:
     if report.timeline:
         headings = "step", "kind", "state", "start", "duration", "value"
         print_table(headings, map(_format_row, report.timeline), right=("start", "duration"))
+        for row in report.timeline:
+            if row.remedy:
+                click.echo(printable(f"{row.name} is {row.state}; to continue, run: {row.remedy}"))
         click.echo()
     if report.job is not None and report.job.failed_attempts:
         rows = (
