@@ -335,8 +335,9 @@ export class Attempt implements JobContext, RunnerHost {
   }
 
   #delete(result: Result | undefined): Promise<void> {
-    if (this.#successors.length) return this.#deleteAndPut(result);
-    const read = this.#runner?.readSignals;
+    const { needsCleanup, checkpoints } = this.reservation;
+    if (this.#successors.length && !needsCleanup) return this.#deleteAndPut(result);
+    const read = this.#runner?.readSignals ?? (checkpoints ? new Map() : undefined);
     if (result || read) return this.#report(protocol.remove([this.reservation], result, read));
     return this.#commit((done) => this.host.subscription.delete(this.reservation, done));
   }

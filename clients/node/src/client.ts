@@ -75,6 +75,15 @@ export interface ReadOptions {
   signal?: AbortSignal | undefined;
 }
 
+/** The result of `Client.read`. */
+export interface StepValues<Value> {
+  values: Value[];
+  /** The option `after` for the next read. */
+  after: number;
+  /** Whether the job has ended, or is dead or buried. */
+  hasEnded: boolean;
+}
+
 /** Conditions that a job must all meet. Case is ignored, except in `group`. */
 export interface FindOptions {
   /** "failed" selects the buried jobs and the dead jobs, also those in a dead letter tube. */
@@ -216,14 +225,14 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
   }
 
   /**
-   * Return the values that the steps named `name` have stored, oldest first. The result is empty
-   * if none arrives within the timeout, or if the job has ended. Rejects with `NotFound`.
+   * Return the values that the steps named `name` have stored, oldest first. Without such a
+   * value, wait for one until the timeout or the job's end. Rejects with `NotFound`.
    */
   async read<Value = unknown>(
     id: number,
     name: string,
     options: ReadOptions = {},
-  ): Promise<Value[]> {
+  ): Promise<StepValues<Value>> {
     check.checkOptions(options, ["after", "timeoutMs", "signal"]);
     const { timeoutMs = 0, signal } = options;
     if (timeoutMs !== Infinity) check.duration("timeoutMs", timeoutMs);
@@ -237,7 +246,8 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
         continue;
       }
       const leftMs = Math.ceil(deadline - performance.now());
-      if (values.length || found.hasEnded || leftMs <= 0) return values;
+      const { hasEnded } = found;
+      if (values.length || hasEnded || leftMs <= 0) return { values, after: found.after, hasEnded };
       const sliceMs = Math.min(leftMs, WAIT_SLICE_MS);
       const wait = protocol.waitForStep(id, name, Math.max(0, after), sliceMs);
       await this.#call(wait, signal, { ms: leftMs + this.#timeout.ms });

@@ -18,7 +18,8 @@
  *     checkpoints.ts, tries.ts   the stored values
  *     operations.ts              the state of each call
  *     journal.ts                 the order of results, and the next action
- *     runner.ts                  the driver (with store.ts, step_runner.ts and unwinding.ts)
+ *     runner.ts                  the driver (with store.ts, step_runner.ts, unwinding.ts and
+ *                                late_branches.ts)
  *     calls.ts                   the methods of a job
  */
 
@@ -37,6 +38,7 @@ export {
   type HistoryOptions,
   type ReadOptions,
   type SignalOptions,
+  type StepValues,
   type WaitOptions,
 } from "./client.js";
 export type {

@@ -149,7 +149,7 @@ export class Job<Data = Untyped, Tubes = Untyped, Tube = string> extends Content
   }
 
   #openCalls(): Calls {
-    this.#calls ??= new Calls(this.#context.openSteps());
+    this.#calls ??= new Calls(this.#context.openSteps(), this.id);
     return this.#calls;
   }
 }

@@ -13,7 +13,7 @@ const MAX_STACK_LENGTH = 4096;
 const MAX_CAUSES = 4;
 
 /** The errors behind final failures. As a `cause`, they would differ between attempts. */
-const origins = new WeakMap<StepFailed, unknown>();
+const origins = new WeakMap<Error, unknown>();
 
 export type Ending<T = unknown> = { value: T } | { thrown: unknown };
 
@@ -99,7 +99,7 @@ export function describe(thrown: unknown): Failure {
     const errors = [thrown].filter(isError);
     for (const error of errors) {
       if (stacks.length > MAX_CAUSES) break;
-      errors.push(...[...partsOf(error), error.cause].filter(isError));
+      errors.push(...[...partsOf(error), error.cause ?? origins.get(error)].filter(isError));
       // A long message must not displace the frames.
       const message = String(error.message);
       stacks.push(String(error.stack).replace(message, () => shorten(message)));

@@ -2,87 +2,15 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { after, test } from "node:test";
+import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { setFlagsFromString } from "node:v8";
 import { runInNewContext } from "node:vm";
 import { Bury, ChildFailed, DeadLetter, NotFound, Retry, Snooze, StepFailed } from "raftd";
-import { Runner } from "../dist/steps/runner.js";
 import { Cluster, collect, until } from "./cluster.mjs";
+import { MemoryCluster } from "./memory-cluster.mjs";
 import { startProxy } from "./proxy.mjs";
-
-const cluster = await Cluster.start();
-after(() => cluster.stop());
-
-const DAY_MS = 86_400_000;
-const POLICY = { maxAttempts: 2, backoff: [0], retainMs: 600_000 };
-let lastTube = 0;
-
-/** A worker on a tube of its own, with the steps that have run and the events that followed. */
-class Scenario {
-  tube = `steps-${++lastTube}`;
-  childTube = `${this.tube}-child`;
-  effects = [];
-  events = [];
-  warnings = [];
-  /** The number of times that each step fails. */
-  failures = {};
-
-  constructor(t, options) {
-    this.queue = cluster.connect(t, options);
-  }
-
-  run(name) {
-    this.effects.push(name);
-    if (this.count(name) <= (this.failures[name] ?? 0)) throw new Error(`${name} is down`);
-    return name.toUpperCase();
-  }
-
-  count(name) {
-    return this.effects.filter((each) => each === name).length;
-  }
-
-  step(job, name, delayMs = 0) {
-    return job.step(name, () => sleep(delayMs).then(() => this.run(name)));
-  }
-
-  async start(handler, policy = {}, options = {}) {
-    for (const tube of [this.tube, this.childTube]) {
-      await this.queue.setPolicy(tube, { ...POLICY, ...policy });
-    }
-    this.id = await this.queue.put(this.tube, { json: ["a", "b"], ...options });
-    this.work(handler);
-  }
-
-  /** A single slot serves the job and its children, so a wait must free it. */
-  work(handler) {
-    const dispatch = (job) =>
-      job.tube === this.tube ? handler(job) : JSON.stringify(this.run(job.json));
-    this.worker = this.queue.work([this.tube, this.childTube], dispatch);
-    this.worker.on("error", (error) => this.warnings.push(error.message));
-    for (const event of ["completed", "suspended", "failed", "dead"]) {
-      this.worker.on(event, (job) => job.id === this.id && this.events.push(event));
-    }
-  }
-
-  awaits(name) {
-    return until(async () => {
-      const job = await this.queue.peek(this.id);
-      return job.awaits === name && job;
-    });
-  }
-
-  /** Return the result, or the error of a dead job. */
-  async end() {
-    const end = await this.queue.wait(this.id);
-    await until(() => this.events.at(-1) === (end.outcome === "done" ? "completed" : "dead"));
-    return end.outcome === "done" ? end.body.length && end.json : end.error;
-  }
-
-  async names() {
-    return (await collect(this.queue.checkpoints(this.id))).map(({ name }) => name);
-  }
-}
+import { cluster, DAY_MS, POLICY, Scenario } from "./scenario.mjs";
 
 async function order(s, job) {
   await s.step(job, "charge");
@@ -190,22 +118,23 @@ test("signals and checkpoints need a job and valid arguments", async (t) => {
   await assert.rejects(queue.sendSignal(1, "approval", { by: "Ann" }), /unknown option by/);
 });
 
-test("neither catch nor finally sees a wait, and successors are put once", async (t) => {
+test("a wait unwinds the handler without running steps, and successors are put once", async (t) => {
   const s = new Scenario(t);
   await s.start(async (job) => {
     job.addSuccessor(s.childTube, { json: "notify" });
     try {
       await job.sleep("nap", DAY_MS);
-    } catch {
-      s.run("catch");
+    } catch (error) {
+      s.run(error.name);
+      await job.cleanUp(() => s.step(job, "refund"));
     } finally {
-      s.run("finally");
+      await s.step(job, "finally");
     }
   });
   await s.awaits("deadline:nap");
   await s.queue.sendSignal(s.id, "nap");
   await until(() => s.count("notify"));
-  assert.deepEqual(s.effects, ["finally", "notify"]);
+  assert.deepEqual(s.effects, ["Halted", "finally", "notify"]);
 });
 
 test("a suspended handler leaves nothing in memory", async (t) => {
@@ -364,7 +293,7 @@ test("a dead job continues at its failed step", async (t) => {
     maxAttempts: 1,
   });
   const [, error] = await once(s.worker, "dead");
-  assert.deepEqual([error.name, error.step, error.cause.message], ["StepFailed", "b", "b is down"]);
+  assert.deepEqual([error.name, error.step, error.kind], ["StepFailed", "b", "Error"]);
   assert.equal(await s.end(), 'step "b": Error: b is down');
   assert.match((await s.queue.peek(s.id)).stack, /^Error: b is down\n.*steps\.test\.mjs/);
   await s.queue.replay(s.id);
@@ -434,24 +363,33 @@ test("the first of the polls and waits wakes the job", async (t) => {
   await until(() => s.count("fast") === 2);
 });
 
-test("a branch that a wait has cut off is reported", async (t) => {
+test("a branch that a wait has cut off continues in another attempt", async (t) => {
   const s = new Scenario(t);
   await s.start((job) =>
     Promise.all([job.waitFor("reply"), sleep(500).then(() => s.step(job, "ask"))]),
+  );
+  await until(() => s.count("ask"));
+  assert.deepEqual(s.warnings, []);
+});
+
+test("a branch that is always too late is reported", async (t) => {
+  const s = new Scenario(t);
+  await s.start((job) =>
+    Promise.all([job.waitFor("reply"), once(s.worker, "suspended").then(() => s.step(job, "ask"))]),
   );
   await until(() => s.warnings.length);
   assert.match(s.warnings[0], /"ask" cannot start until the job's wait has ended/);
 });
 
-test("the time limit of the last attempt cannot be handled", async (t) => {
+test("the time limit of the last attempt is a final failure of its step", async (t) => {
   const s = new Scenario(t);
   const handler = (job) =>
     job
       .step("hang", () => sleep(DAY_MS, null, { signal: job.signal }))
-      .catch(() => s.step(job, "refund"));
-  await s.start(handler, { maxAttempts: 1 }, { timeLimitMs: 200 });
-  assert.match(await s.end(), /time limit/);
-  assert.deepEqual([s.effects, s.warnings], [[], []]);
+      .catch(async ({ kind }) => [kind, await s.step(job, "refund")]);
+  await s.start(handler, { maxAttempts: 1 }, { timeLimitMs: 1000 });
+  assert.deepEqual(await s.end(), ["TimedOut", "REFUND"]);
+  assert.deepEqual([s.effects, s.warnings], [["refund"], []]);
 });
 
 test("an uncaught failure of a child is not final, and its replay is awaited", async (t) => {
@@ -514,14 +452,17 @@ test("concurrent waits end at their own times", async (t) => {
   assert.deepEqual(await s.end(), ["Ann", "REMIND"]);
 });
 
-test("an error lets concurrent steps finish, but none start", async (t) => {
+test("a step that will be retried blocks only its branch", async (t) => {
   const s = Object.assign(new Scenario(t), { failures: { bad: 1 } });
-  await s.start((job) => {
+  const handler = (job) => {
     const branch = s.step(job, "slow", 50).then(() => s.step(job, "next"));
     return Promise.all([branch, s.step(job, "bad")]);
-  });
-  await once(s.worker, "failed");
-  assert.deepEqual(s.effects, ["bad", "slow"]);
+  };
+  await s.start(handler, { backoff: [DAY_MS] });
+  const { error, failures } = await s.awaits("error/1:bad");
+  assert.deepEqual([error, failures], ['step "bad": Error: bad is down', 0]);
+  assert.deepEqual(s.effects, ["bad", "slow", "next"]);
+  await s.queue.kickJob(s.id);
   assert.deepEqual([await s.end(), s.count("slow"), s.warnings], [["NEXT", "BAD"], 1, []]);
 });
 
@@ -577,7 +518,6 @@ for (const goesOn of [true, false]) {
         ["charge", "charge"],
       ],
     );
-    assert.match(s.warnings.join(), /ignored an error of step "charge".*catch only StepFailed/);
   });
 }
 
@@ -590,19 +530,42 @@ test("a random name is reported, and does not retry forever", async (t) => {
   assert.match(s.warnings[0], /has stored "a0", but this attempt did not reach it; names must/);
 });
 
-test("without await, a step still runs and fails its job, and a wait is reported", async (t) => {
-  const s = Object.assign(new Scenario(t), { failures: { a: 1 } });
-  const handler = (job) => void [s.step(job, "a"), job.sleep("nap", DAY_MS)];
-  await s.start(handler, { maxAttempts: 1 });
-  assert.equal(await s.end(), 'step "a": Error: a is down');
-  await s.queue.replay(s.id);
-  await s.end();
-  assert.match(s.warnings.at(-1), /has returned without awaiting "nap"/);
+test("a step without await is a mistake", async (t) => {
+  const s = new Scenario(t);
+  await s.start((job) => void s.step(job, "a"));
+  assert.equal(await s.end(), 'the handler has returned without awaiting "a"');
+});
+
+test("a put outside of steps is a mistake if the job then waits", async (t) => {
+  const s = new Scenario(t);
+  await s.start(async (job) => {
+    await job.step("inside", () => s.queue.put("inside", { json: 1 }));
+    await job.sleep("first", 200);
+    await s.queue.put("outside", { json: 1 });
+    await job.sleep("second", DAY_MS);
+  });
+  assert.match(await s.end(), /^the put into outside is outside of steps/);
+});
+
+test("the handler of a dead letter cannot use the names of the dead job", async (t) => {
+  const s = Object.assign(new Scenario(t), { failures: { b: 1 } });
+  const handler = (job) => s.step(job, "notify").then(() => s.step(job, "b"));
+  await s.start(handler, { maxAttempts: 1, deadLetter: "letters" });
+  const [, error] = await once(s.queue.work("letters", handler).on("failed", Date), "dead");
+  assert.match(error.message, /has already used the name "notify" in tube steps-/);
 });
 
 const inStep = (call) => (job) => job.step("outer", () => call(job));
 const MISTAKES = {
-  'the name "a" is used twice': (job) => job.step("a", Date.now).then(() => job.sleep("a", 1)),
+  'the signal "a" is awaited twice': (job) => Promise.all([job.waitFor("a"), job.waitFor("a")]),
+  'the mailbox "a" is awaited twice at the same time': async (job) => {
+    for (;;) await Promise.race([job.waitFor("a", { repeats: true }), job.sleep("tick", 0)]);
+  },
+  'the name "a" is used for a sleep and for a signal': (job) =>
+    job.sleep("a", 0).then(() => job.waitFor("a")),
+  'the signal of "a" is a timeout, which is not stored': (job) =>
+    job.waitFor("a", { signal: AbortSignal.timeout(0) }),
+  "maxAttempts must be an integer": (job) => job.step("a", Date.now, { maxAttempts: 0 }),
   'step "outer": waitFor("a") is inside a step': inStep((job) => job.waitFor("a")),
   'sleep("a") is inside a step': inStep((job) => sleep(1).then(() => job.sleep("a", 1))),
   'spawn("a") is inside a step': inStep((job) => job.spawn("a", "a", { json: 1 })),
@@ -656,20 +619,16 @@ test("jobs whose steps exceed the memory limit are postponed, and then finish", 
   );
 });
 
-test("a job that must not begin its steps is postponed, with the reason", async () => {
+test("a job that must not start a step is postponed, with the reason", async () => {
   const [FAIL, RELEASE] = [8, 7];
-  for (const [fields, tag] of [
-    [{}, FAIL],
-    [{ isLastAttempt: true }, RELEASE],
+  for (const [delivery, tag] of [
+    [{ checkpoints: undefined }, FAIL],
+    [{ checkpoints: undefined, isLastAttempt: true }, RELEASE],
+    [{ mustPause: true }, FAIL],
   ]) {
-    let [journal, warning] = [];
-    await new Promise((halt) => {
-      const reservation = { id: 1, token: 1, failures: 0, ...fields };
-      const { signal } = new AbortController();
-      journal = new AttemptJournal({ reservation, signal, halt, warn: (text) => (warning = text) });
-      journal.step("a", assert.fail);
-    });
-    assert.match(warning, /the memory is full/);
-    assert.equal(journal.pause.change.fields()[0], tag);
+    const memory = new MemoryCluster((job) => job.step("a", assert.fail), { delivery });
+    await memory.run([], () => memory.lastChange);
+    assert.match(memory.warnings[0], /the memory is full/);
+    assert.equal(memory.lastChange, tag);
   }
 });

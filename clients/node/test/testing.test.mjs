@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { ChildFailed, makeJob, StepFailed } from "raftd";
+import { Cancelled, ChildFailed, makeJob, StepFailed } from "raftd";
 
 test("a job for a unit test has its options, and records what its handler does", () => {
   const fields = { tube: "mail", id: 7, attempt: 3, priority: 1, group: "g", headers: { a: "b" } };
@@ -37,7 +37,18 @@ test("a job for a unit test runs its steps, and skips its waits", async () => {
   assert.equal(await (await job.spawn("pack", "shop.pack", { json: "tea" })).result(), undefined);
   assert.deepEqual([job.spawned[0].tube, job.spawned[0].json], ["shop.pack", "tea"]);
   await assert.rejects(job.waitFor("endless"), /would never end; pass its value/);
-  await assert.rejects(job.sleep("pause", 1), /is used twice/);
+  await assert.rejects(job.waitFor("approval"), /is awaited twice/);
+});
+
+test("a job for a unit test can have a race, a mailbox and a cancellation", async () => {
+  const job = makeJob({ json: 1, stored: { paid: 7, inbox: [1, 2], ship: new Cancelled() } });
+  assert.equal(await Promise.race([job.sleep("timer", 1), job.waitFor("paid")]), 7);
+  assert.equal(await Promise.race([job.waitFor("never"), job.sleep("timer", 1)]), undefined);
+  const receive = () => job.waitFor("inbox", { repeats: true, timeoutMs: 1 });
+  assert.deepEqual([await receive(), await receive(), await receive()], [1, 2, undefined]);
+  await assert.rejects(job.step("ship", assert.fail), Cancelled);
+  await assert.rejects(job.step("notify", assert.fail), Cancelled);
+  assert.equal(await job.cleanUp(() => job.step("refund", () => 7)), 7);
 });
 
 test("a job for a unit test can have stored values and final failures", async () => {
@@ -48,7 +59,10 @@ test("a job for a unit test can have stored values and final failures", async ()
   assert.equal(await job.step("charge", assert.fail), 7);
   assert.deepEqual([await job.waitFor("approval"), await pack("tea")], [{ by: "Ann" }, "label"]);
   await assert.rejects(pack("cake"), ChildFailed);
-  await assert.rejects(job.step("ship", assert.fail), new StepFailed("ship", "Error: down"));
+  await assert.rejects(
+    job.step("ship", assert.fail),
+    new StepFailed("ship", "Error: down", "Error"),
+  );
 });
 
 test("progress is clamped", () => {

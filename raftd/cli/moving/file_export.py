@@ -100,11 +100,12 @@ def _list_open_children(steps: dict[str, bytes]) -> list[str]:
 
     They hold ids, which would name other jobs in another cluster.
     """
-    children = (name for kind, name in map(names.split_name, steps) if kind == names.CHILD)
+    ends = names.RESULT, names.FAILURE
     return [
-        names.CHILD + name
-        for name in children
-        if names.RESULT + name not in steps and names.FAILURE + name not in steps
+        names.join(*child)
+        for child in map(names.parse, steps)
+        if child.prefix == names.CHILD
+        and not any(names.join(end, child.name, child.use) in steps for end in ends)
     ]
 
 

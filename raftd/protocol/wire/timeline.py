@@ -30,6 +30,7 @@ StepState = Literal[
     "waiting",
     "abandoned",
     "received",
+    "unread",
     "invalid",
     "elapsed",
     "cancelled",
@@ -43,11 +44,12 @@ class TimelineRow(msgspec.Struct):
 
     `kind`: `sleep` only while a job is suspended for it, and `wait` otherwise. `state`: `handled`
     for a final failure that the task has caught, `elapsed` for a wait that has ended without a
-    value, `abandoned` for the loser of a race, `invalid` for a signal of the wrong type, and
-    `started` if the end is unknown. `duration_s`: null if it is unknown. `value`: the start of the
-    result, the signal or the error. `child`: the id of a child, if it is known. `number`: the use
-    of a repeated name, or the place in a mailbox. `attempt`: the try of a step, if it is stored.
-    `remedy`: the commands that let the job continue.
+    value, `abandoned` for the loser of a race, `invalid` for a signal of the wrong type,
+    `unread` for a signal that a finished job has not read, and `started` if the end is unknown.
+    `duration_s`: null if it is unknown. `value`: the start of the result, the signal or the error.
+    `child`: the id of a child, if it is known. `number`: the use of a repeated name, or the place
+    in a mailbox. `attempt`: the try of a step, if it is stored. `remedy`: the commands that let the
+    job continue.
     """
 
     name: str
@@ -121,8 +123,8 @@ class _Timeline:
             case names.ERROR:
                 _end(self._begin_try(name, time_s), "failed", time_s, _to_error(value))
             case names.FAILURE:
-                row = self._children.get(key) or self._steps.get(key) or self._signals.get(key)
-                row = row or self._begin_try(name, time_s)
+                known = self._children.get(key) or self._steps.get(key) or self._signals.get(key)
+                row = known or self._begin_try(name, time_s)
                 row.state, row.value = "handled", _to_error(value)
             case names.CHILD:
                 row = self._children[key] = self._append(name, "child", time_s)
@@ -137,6 +139,8 @@ class _Timeline:
             case names.SIGNAL | names.TIMEOUT:
                 state: StepState = "received" if checkpoint.size_bytes else "elapsed"
                 _end(self._end_wait(name, time_s), state, time_s, value)
+            case names.UNREAD:
+                self._append(name, "wait", time_s).state = "unread"
             case names.CANCEL:
                 for row in self._deadlines.values():
                     row.state = "abandoned"
@@ -149,7 +153,7 @@ class _Timeline:
                 self._death = self._append_event(
                     "replayed", time_s, f"died in {value}" * bool(value)
                 )
-        if name.prefix not in (names.SIGNAL, names.MAILBOX, names.DEATH, names.KICK):
+        if name.prefix not in (names.SIGNAL, names.UNREAD, names.MAILBOX, names.DEATH, names.KICK):
             self._last_s = time_s
 
     def add_waits(self) -> None:
@@ -183,8 +187,8 @@ class _Timeline:
             for row in rows:
                 row.value = error
                 row.state = "running" if row.state == "running" else "failed"
-        elif row := self._describe_failure(step, error):
-            self.rows.insert(self._find_index(death) if death else len(self.rows), row)
+        elif failure := self._describe_failure(step, error):
+            self.rows.insert(self._find_index(death) if death else len(self.rows), failure)
 
     def _describe_failure(self, step: str, error: str) -> TimelineRow | None:
         """Return the row for an error that has no checkpoint."""
@@ -225,7 +229,8 @@ class _Timeline:
                 each.prefix == names.RESULT and each.name == name.name for each in self._awaited
             ):
                 return None  # the timeout of the wait for a child
-            row = self._deadlines.pop(key, None) or self._append(name, "wait", self._last_s)
+            timer = self._deadlines.pop(key, None)
+            row = timer or self._append(name, "wait", self._last_s)
             row.kind = "sleep"
             return row
         row = self._pop_deadline(name.name) or self._append(name, "wait", self._last_s)

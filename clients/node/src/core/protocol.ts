@@ -555,7 +555,7 @@ export function checkpoints(
 }
 
 /** Some values of a step. `after` continues behind them. */
-export interface StepValues {
+interface StepValues {
   readonly values: Buffer[];
   readonly after: number;
   readonly total: number;

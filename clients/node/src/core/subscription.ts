@@ -58,7 +58,7 @@ export interface Consumer {
   /** Call the handler of a job now, and `free` and `forget` when it has ended. */
   start(job: Reservation): void;
   abort(job: Reservation, reason: AbortReason): void;
-  /** A signal has arrived, and the job now has `count` checkpoints. */
+  /** A signal may have arrived, and the job now has at most `count` checkpoints. */
   signalStored(job: Reservation, count: number): void;
   error(error: RaftdError): void;
 }
@@ -193,6 +193,7 @@ export class Subscription implements SessionListener {
       this.#releaseWaiting((job) => !this.#canStart(job));
       // This recovers the stop notices that were lost with the connection.
       this.#touch([...this.#held.values()]);
+      for (const job of this.#running) this.consumer.signalStored(job, Infinity);
     } else {
       this.#stream = undefined;
       for (const job of [...this.#held.values()]) this.#lose(job, "lost");

@@ -52,7 +52,7 @@ export interface Child {
    * or undefined if it has returned nothing. Rejects with `ChildFailed` unless the child is done.
    * If the result is missing, the job is buried.
    */
-  result<Result = unknown>(): Promise<Result>;
+  result<Result = unknown>(options?: Withdrawable): Promise<Result>;
   /** Wait like `result`, but only for this child. Rejects with `TimedOut` after the timeout. */
   wait<Result = unknown>(options?: ChildWaitOptions): Promise<Result>;
 }
@@ -88,7 +88,10 @@ export class Calls {
   /** For each name, the last wait that uses its signals, and whether that wait is still open. */
   readonly #waits = new Map<string, { wait: Wait; isOpen: boolean }>();
 
-  constructor(private readonly performer: Performer) {}
+  constructor(
+    private readonly performer: Performer,
+    private readonly jobId: number,
+  ) {}
 
   /** The signal of the running step, if it has a time limit. */
   get signal(): AbortSignal | undefined {
@@ -132,8 +135,8 @@ export class Calls {
         return decode(body);
       } catch {
         const number = (wait.slot ?? 1) > 1 ? ` --number ${wait.slot}` : "";
-        const command = `raftd signal ID ${JSON.stringify(name)} VALUE --replace${number}`;
-        const remedy = `replace it with \`${command}\`, and replay the job`;
+        const command = `raftd signal ${this.jobId} ${quote(name)} VALUE --replace${number}`;
+        const remedy = `replace it with \`${command}\`, and then replay the job`;
         this.#reject(`the value of signal "${name}" is not JSON; ${remedy}`);
       }
     });
@@ -148,7 +151,7 @@ export class Calls {
       const id = Number(await perform({ kind: "spawn", put, ...this.#toCall(key, {}) }));
       return {
         id,
-        result: () => this.#join(key, id, "result", {}),
+        result: (options = {}) => this.#join(key, id, "result", options),
         wait: (options = {}) => this.#join(key, id, "wait", options),
       };
     });
@@ -170,6 +173,7 @@ export class Calls {
     const { name } = key;
     return this.#call(async (perform) => {
       this.checkOutsideStep(`the ${method}() of "${name}"`);
+      if (method === "result") this.#check(name, () => check.checkOptions(options, ["signal"]));
       const timeoutMs = this.#checkTimeout(name, options);
       const timer = timeoutMs === Infinity ? undefined : { timeoutMs, ...this.#count(name) };
       const [isForAll, call] = [method === "result", this.#toCall(key, options)];
@@ -282,6 +286,11 @@ class CallPromise<T> extends Promise<T> {
     if (this.call) this.call.isAwaited = true;
     return super.then(onFulfilled, onRejected);
   }
+}
+
+/** Quote a word for a shell, like Python's `shlex`. The timeline looks for that form. */
+function quote(word: string): string {
+  return /[^\w@%+=:,./-]/.test(word) ? `'${word.replaceAll("'", `'"'"'`)}'` : word;
 }
 
 function checkStepOptions(options: StepOptions): void {

@@ -11,7 +11,7 @@
  * 3. Start new work.
  * 4. Suspend the job, if nothing is running and something waits.
  *
- * A branch that awaits anything else is invisible. It has `QUIET_MS` to make its next call, before
+ * A branch that awaits anything else is invisible. It has `quietMs` to make its next call, before
  * a later checkpoint overtakes its own, and before the job is suspended.
  */
 
@@ -29,7 +29,6 @@ import {
   type Work,
 } from "./operations.js";
 
-export const QUIET_MS = 50;
 /** The time until a suspended job checks again for an event that does not wake it. */
 export const POLL_MS = 5000;
 /** How often an attempt waits for a checkpoint in vain, such as that of a removed step. */
@@ -77,7 +76,10 @@ export class Journal implements Facts {
   #joins = 0;
   #activeAt = 0;
 
-  constructor(public hasPendingChildren: boolean) {}
+  constructor(
+    public hasPendingChildren: boolean,
+    readonly quietMs: number,
+  ) {}
 
   get operations(): Iterable<Operation> {
     return this.#states.keys();
@@ -177,7 +179,7 @@ export class Journal implements Facts {
       Infinity,
     );
     if (this.isBusy || !waits.length) return { type: "wait", until };
-    const quietAt = this.#activeAt + QUIET_MS;
+    const quietAt = this.#activeAt + this.quietMs;
     if (now < quietAt) return { type: "wait", until: Math.min(until, quietAt) };
     return this.#save() ?? this.#suspend(now);
   }
@@ -221,7 +223,7 @@ export class Journal implements Facts {
   #mustWaitForBranch(place: number, now: number): boolean {
     for (const [id, position] of this.#expected) {
       if (position >= place || this.#overtakings >= MAX_OVERTAKINGS) break;
-      if (now < this.#activeAt + QUIET_MS) return true;
+      if (now < this.#activeAt + this.quietMs) return true;
       this.#expected.delete(id);
       const [following = Infinity] = this.#expected.values();
       if (following >= place) this.#overtakings++;
@@ -230,7 +232,7 @@ export class Journal implements Facts {
   }
 
   #waitQuietly(): Action {
-    return { type: "wait", until: this.#activeAt + QUIET_MS };
+    return { type: "wait", until: this.#activeAt + this.quietMs };
   }
 
   #return(state: Ready, operation: Operation, now: number): Action {
@@ -242,9 +244,9 @@ export class Journal implements Facts {
       return { type: "return", operations, outcome: state.outcome };
     }
     this.#close(operation);
-    if ((operation.kind === "signal" || operation.kind === "mailbox") && operation.slot) {
+    if ("slot" in operation && operation.slot) {
       this.readSignals.set(operation.name, operation.slot);
-      this.#notify({ name: operation.name, use: 0 });
+      if (operation.kind === "mailbox") this.#notify({ name: operation.name, use: 0 });
     }
     return { type: "return", operations: [operation], outcome: state.outcome };
   }

@@ -22,7 +22,8 @@ import { type Tracing, tracePut } from "../tracing.js";
 import { DeadLetter, kindOf } from "../verdicts.js";
 import type { Performer } from "./calls.js";
 import { NO_KEY, toId, toName } from "./checkpoints.js";
-import { type Action, Journal, POLL_MS, QUIET_MS } from "./journal.js";
+import { type Action, Journal, POLL_MS } from "./journal.js";
+import { QUIET_MS, takeQuietMs, wakeForBranch } from "./late_branches.js";
 import type { Join, Operation, Spawn, Work } from "./operations.js";
 import { type StepHost, StepRunner } from "./step_runner.js";
 import { Store } from "./store.js";
@@ -37,6 +38,8 @@ const MAX_FUTILE_CALLS = 100_000;
 const TOO_FULL = "steps must wait until other jobs have finished, because the memory is full";
 
 export interface RunnerHost extends StepHost {
+  /** Resolves when the outcome of the attempt is committed. */
+  readonly done: Promise<void>;
   readonly tracing: Tracing | undefined;
   /** Whether the worker is stopping, so that the job should be handed back after a step. */
   readonly isStopping: boolean;
@@ -84,11 +87,14 @@ export class Runner implements Performer {
   #hasCleanedUp = false;
   #futileCalls = 0;
   #isUnwinding = false;
+  /** The time of the suspension, until a branch turns out to have been cut off by it. */
+  #suspendedAt: number | undefined;
   #isScheduled = false;
   #timer: NodeJS.Timeout | undefined;
 
   constructor(private readonly host: RunnerHost) {
-    this.#journal = new Journal(Boolean(host.reservation.children?.pending));
+    const { reservation } = host;
+    this.#journal = new Journal(Boolean(reservation.children?.pending), takeQuietMs(reservation));
     this.#store = new Store(host, this.#journal);
     this.#steps = new StepRunner(host, this.#journal, this.#store);
     void this.#guard("", this.#load()).then(() => {
@@ -131,7 +137,7 @@ export class Runner implements Performer {
 
   #open(operation: Operation): void {
     if (!this.#callers.has(operation)) return;
-    if (this.#phase === "ended") this.#calledLate(operation);
+    if (this.#phase === "ended") void this.#calledLate(operation);
     if (this.#phase !== "running" || this.#own) {
       this.#held.push(operation);
       return;
@@ -146,11 +152,17 @@ export class Runner implements Performer {
     this.#schedule();
   }
 
-  #calledLate({ name }: Operation): void {
-    if (this.#futileCalls++ || this.#isUnwinding || !this.#stop?.pause?.awaits) return;
+  async #calledLate({ name, isCleanup }: Operation): Promise<void> {
+    this.#futileCalls++;
+    if (this.#suspendedAt === undefined || this.#isUnwinding || isCleanup) return;
+    const lateMs = performance.now() - this.#suspendedAt;
+    this.#suspendedAt = undefined;
+    await this.host.done;
+    const isFutile = this.#journal.quietMs > QUIET_MS && !this.#store.hasAdvanced;
+    if (!isFutile && (await wakeForBranch(this.host, lateMs))) return;
     this.host.warn(
-      `"${name}" cannot start until the job's wait has ended, because its branch has awaited ` +
-        `something outside of steps for more than ${QUIET_MS} ms; move that call into a step`,
+      `"${name}" cannot start until the job's wait has ended; if its branch awaits something ` +
+        "outside of steps, move that call into a step",
     );
   }
 
@@ -183,7 +195,7 @@ export class Runner implements Performer {
 
   // -- events of the attempt ----------------------------------------------------------------------
 
-  /** A signal has arrived, and the job now has `count` checkpoints. */
+  /** A signal may have arrived, and the job now has at most `count` checkpoints. */
   signalStored(count: number): void {
     if (this.#phase === "ended" || count <= this.#journal.checkpoints.stored.length) return;
     void this.#guard("", this.#store.load());
@@ -373,6 +385,7 @@ export class Runner implements Performer {
       );
     }
     [this.#phase, this.#futileCalls] = ["ended", 0];
+    if (conclusion.pause?.awaits) this.#suspendedAt = performance.now();
     this.host.stepsEnded(conclusion);
     this.#unwind();
   }

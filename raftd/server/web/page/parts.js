@@ -55,12 +55,13 @@ export const jobMarks = (job) => [
 ];
 
 // Return the kind of a checkpoint, and the name that the application has given it.
-export const splitName = (checkpoint) => checkpoint.match(/^(\w+):(.*)/s).slice(1);
+const splitName = (checkpoint) => checkpoint.match(/^(\w+)[^:]*:(.*)/s).slice(1);
 
 function awaitsMark(job) {
   const [kind, name] = splitName(job.awaits);
   if (kind === "result" && job.children?.pending) return waitMark(job);
   const texts = { signal: `waiting for the signal “${name}”`, deadline: "sleeping" };
+  texts.error = `waiting to retry “${name}”`;
   return mark(texts[kind] ?? `waiting for “${name}”`, "wait");
 }
 

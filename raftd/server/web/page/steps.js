@@ -4,9 +4,12 @@ import { call, path } from "./api.js";
 import { isAllowed, openDialog } from "./app.js";
 import { span } from "./format.js";
 import { h } from "./h.js";
-import { button, excerpt, jobLink, mark, splitName, table } from "./parts.js";
+import { button, excerpt, jobLink, mark, table } from "./parts.js";
 
-const COLORS = { done: "done", received: "done", failed: "problem", handled: "warn" };
+const COLORS = {
+  ...{ done: "done", received: "done", handled: "warn", cancelled: "warn", replayed: "warn" },
+  ...{ failed: "problem", dead: "problem", invalid: "problem" },
+};
 // The shortest bar, as a share of the timeline.
 const MIN_LENGTH = 0.01;
 
@@ -27,14 +30,18 @@ export function timeline(job, rows) {
     const props = { class: "timeline", viewBox: "0 0 1 1", preserveAspectRatio: "none" };
     return h("svg", { ...props, "aria-hidden": "true" }, h("path", { class: color(row), d }));
   };
+  const kind = (row) => [
+    row.attempt ? `try ${row.attempt}` : row.kind,
+    row.child && [" ", jobLink(row.child)],
+  ];
   const state = (row) => [mark(row.state, color(row)), signalButton(job, row)];
   return [
     h("h2", {}, "Steps"),
     table({
       caption: "Steps",
       columns: [
-        { label: "Name", cell: (row) => excerpt(row.name) },
-        { label: "Kind", cell: (row) => [row.kind, row.child && [" ", jobLink(row.child)]] },
+        { label: "Name", cell: (row) => excerpt(toLabel(row)) },
+        { label: "Kind", cell: kind },
         { label: "State", cell: state },
         { label: "Timeline", cell: bar },
         { label: "Start", number: true, cell: (row) => `+${span(row.start_s)}` },
@@ -42,23 +49,26 @@ export function timeline(job, rows) {
         { label: "Value", cell: (row) => excerpt(row.value, { class: "excerpt code" }) },
       ],
       rows,
-      key: (row) => row.name,
+      key: (row) => rows.indexOf(row),
     }),
+    rows.filter((row) => row.remedy).map((row) => (
+      h("p", {}, `“${toLabel(row)}” is ${row.state}. To continue, run `, h("code", {}, row.remedy))
+    )),
   ];
 }
 
+const toLabel = (row) => (row.number > 1 ? `${row.name} #${row.number}` : row.name);
 const color = (row) => COLORS[row.state] ?? "wait";
 
 function signalButton(job, row) {
-  if (row.kind !== "wait" || row.state !== "waiting" || !job.awaits) return null;
-  const [prefix, awaited] = splitName(job.awaits);
-  const isSleep = prefix === "deadline" && awaited === row.name;
+  const isSleep = row.kind === "sleep";
+  if (!(isSleep || row.kind === "wait") || row.state !== "waiting") return null;
   const text = isSleep ? "End the sleep …" : "Send signal …";
   return isAllowed("put", job.tube) && [" ", button(text, () => askSignal(job, row.name, isSleep))];
 }
 
 function askSignal({ id }, name, isSleep) {
-  const hint = "It must match the type that the task expects, and cannot be changed later.";
+  const hint = "It must match the type that the task expects.";
   openDialog({
     title: isSleep ? `End the sleep “${name}” of job ${id}?` : `Send “${name}” to job ${id}`,
     verb: isSleep ? "End the sleep" : "Send signal",

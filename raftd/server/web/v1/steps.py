@@ -10,7 +10,7 @@ from raftd.common.limits import MAX_CHECKPOINTS_LISTED, MAX_KEY_LENGTH, MAX_STEP
 from raftd.protocol.schema import operations
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.users import Right
-from raftd.protocol.wire.client import AwaitedStep, CheckpointsRequest, StepValuesRequest
+from raftd.protocol.wire.client import AwaitedStep, CheckpointsRequest, JobInfo, StepValuesRequest
 from raftd.protocol.wire.schedule_document import Base64, JsonBody, encode_body
 from raftd.protocol.wire.timeline import TimelineRow, build_timeline, to_timeline_request
 from raftd.protocol.wire.validation import find_problem
@@ -199,7 +199,14 @@ class StepApi(QueueApi):
                 raise Rejected("no-such-job")
             read = to_timeline_request(id, info.checkpoints)
             found = find_checkpoints(machine, read, now_ms, readable).checkpoints or []
-            return Timeline(build_timeline(found, info.age_ms / 1000, info.awaits, info.error))
+
+            def find_child(id: int) -> JobInfo | None:
+                child = machine.jobs.get(id)
+                if child is None or child.tube.name not in readable:
+                    return None
+                return describe_job(machine, child, now_ms, readable)
+
+            return Timeline(build_timeline(info, found, find_child))
 
         return await self._read(request, query, lambda machine: MAX_CHECKPOINTS_LISTED)
 

@@ -91,6 +91,7 @@ CASES = {
         {},
         ["paid wait received 1", "ship step done 2"],
     ),
+    "an unread signal": (["unread#2:m"], {"state": "finished"}, ["m#2 wait unread"]),
     "a mailbox": (
         [
             *("mailbox:m", "signal:m=1", "deadline#2:m=5", "timeout#2:m"),

@@ -80,8 +80,9 @@ def test_timeline_shows_the_failed_step_and_outlasts_the_job(listener):
     assert list_rows(listener) == [
         ("a", "step", "done", f'"{"x" * 199}…'),
         ("nap", "wait", "elapsed", ""),
-        ("b", "step", "handled", '{"error":"no"}'),
+        ("b", "step", "handled", "no"),
         ('c: "d"', "step", "failed", "OSError: down"),
+        ("", "job", "dead", "died in t"),
     ]
     listener.request("DELETE", "/v1/jobs/1")
     assert [row[2:] for row in list_rows(listener)[:2]] == [("done", ""), ("elapsed", "")]
