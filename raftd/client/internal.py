@@ -214,6 +214,21 @@ def fail_overdue(job: JobHandle[Driver], traceback: str, done: Callable[[object]
     job._client._invoke(job._client.core.fail_overdue, job._reservation, traceback, done)
 
 
+def expire_attempt(job: JobHandle[Driver], limit_s: float) -> None:
+    """Let a job time out now, as if its time limit were `limit_s`. See `ReservedJobs.stop_ms`."""
+
+    def expire(reservation: Reservation, now_s: float) -> None:
+        reservation.job = replace(reservation.job, time_limit_ms=round(limit_s * 1000))
+        reservation.limit_s = now_s
+
+    job._client._invoke(expire, job._reservation)
+
+
+def on_lost(job: JobHandle[Driver], call: Callable[[], object]) -> None:
+    """Register a callback that runs in the client's thread, also for the job of an event loop."""
+    JobHandle.on_lost(job, call)
+
+
 def release_if_held(job: JobHandle[Driver]) -> None:
     """Release a job without waiting, unless it is finished or lost."""
     job._client._release_if_held(job._reservation)

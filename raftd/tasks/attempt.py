@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -10,13 +11,17 @@ from typing import Self
 
 from raftd.client import Children, JobInfo, Successor, internal
 from raftd.common.limits import MAX_JOBS_PER_PUT
-from raftd.tasks.journal import AttemptJournal, current_step
 from raftd.tasks.middleware import RunningJob
-from raftd.tasks.puts import Block, Put, find_block
+from raftd.tasks.puts import Block, Put, current_step, find_block
+from raftd.tasks.workflows.branches import Branches
+from raftd.tasks.workflows.workflow import Workflow
 from raftd.work import DeadLetter, Snooze
 from raftd.work.integrations.transactions import find_transactions
 
 _current: ContextVar[RunningTask | None] = ContextVar("raftd_task", default=None)
+#: The tasks that are running in this process.
+_running: set[RunningTask] = set()
+_is_direct: ContextVar[bool] = ContextVar("raftd_direct_call", default=False)
 
 
 @dataclass(frozen=True)
@@ -51,10 +56,16 @@ class RunningTask(Block):
     ) -> None:
         super().__init__()
         self._ignored = find_transactions()
+        self._outer_blocks = [block for each in self._ignored for block in each.atomic_blocks]
         self._may_retry = may_retry
         #: The steps, once the job has any, and the verdict if it must wait between them.
-        self.journal: AttemptJournal | None = None
+        self.workflow: Workflow | None = None
         self.pause: Snooze | None = None
+        #: The asyncio tasks of an `async def` function.
+        self.branches: Branches | None = None
+        #: The first put or message outside of steps, which each wake would repeat.
+        self.effect = ""
+        self._outer_error = sys.exception()
         self.job = job
         self.failure = failure
         #: Whether the task's function has been called.
@@ -63,10 +74,26 @@ class RunningTask(Block):
         #: The successor that takes over the job's unique key, if any.
         self.heirs: list[Successor] = []
 
-    def open_journal(self) -> AttemptJournal:
-        if self.journal is None:
-            self.journal = AttemptJournal(self.job, self._may_retry, self.failure is not None)
-        return self.journal
+    def open_workflow(self) -> Workflow:
+        if self.workflow is None:
+            is_dead_letter = self.failure is not None
+            self.workflow = Workflow(
+                self.job, self.branches, self._may_retry, is_dead_letter, self._outer_error
+            )
+        return self.workflow
+
+    def job_put(self, tube: str) -> None:
+        self.note_effect(f"the put into {tube}")
+
+    def note_effect(self, effect: str) -> None:
+        if not (self.effect or current_step.get()):
+            self.effect = effect
+
+    @property
+    def is_in_transaction(self) -> bool:
+        """Whether the task or its middleware has opened an `atomic` block of Django."""
+        blocks = (block for each in find_transactions() for block in each.atomic_blocks)
+        return any(block not in self._outer_blocks for block in blocks)
 
     def add(self, puts: list[Put]) -> None:
         """Raises DeadLetter if there are too many successors, as there would be in each attempt."""
@@ -87,19 +114,22 @@ class RunningTask(Block):
         if id != self.job.id or "unique" not in put.options:
             return
         if current_step.get():
-            self.open_journal().reject(
+            self.open_workflow().reject(
+                current_step.get(),
                 "put_on_success() with the job's own unique key is inside a step, which later "
-                "attempts skip; call it from the task"
+                "attempts skip; call it from the task",
             )
         self.heirs = self.heirs or [put.to_successor()]
 
     def __enter__(self) -> Self:
         self._open()
         self._previous = _current.set(self)
+        _running.add(self)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self._close()
+        _running.discard(self)
         if kind is not GeneratorExit:  # the garbage collector closes a task in another context
             _current.reset(self._previous)
 
@@ -125,25 +155,35 @@ class DirectCall:
         """Do nothing."""
 
 
-def find_running_task() -> RunningTask:
-    task = _current.get()
-    assert task is not None
-    return task
+def find_running_task() -> RunningTask | None:
+    """Return None outside of a worker, and in a thread that lacks the task's context."""
+    return _current.get()
 
 
-def find_journal() -> AttemptJournal | None:
-    """Return the journal of the running task, or None if the task was called directly."""
-    task = _current.get()
-    return None if task is None else task.open_journal()
+class call_directly:
+    """The block in which the function of a task is called without a job, as in a unit test."""
+
+    def __enter__(self) -> None:
+        self._previous = _is_direct.set(True)
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is not GeneratorExit:
+            _is_direct.reset(self._previous)
+
+
+def has_lost_context() -> bool:
+    """Return whether the caller, which has no running task, may be a thread of one."""
+    return bool(_running) and not _is_direct.get()
 
 
 def collect_put(put: Put) -> None:
     """Add the job of a `put_on_success` to the innermost block. Raises RuntimeError."""
     block = find_block()
-    if block.step != current_step.get() and (journal := find_journal()) is not None:
-        journal.reject(
+    if block.step != current_step.get() and (task := _current.get()) is not None:
+        task.open_workflow().reject(
+            current_step.get(),
             "put_on_success() is inside a step, which later attempts skip; call it from the task, "
-            "or open app.batch() in the step"
+            "or open app.batch() in the step",
         )
     block.add_on_commit(put)
 

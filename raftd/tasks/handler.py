@@ -11,7 +11,9 @@ From the outside in, a job passes through these layers:
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NoReturn
@@ -23,9 +25,10 @@ from raftd.client.verdicts import VERDICTS
 from raftd.tasks.attempt import FailureInfo, RunningTask, find_running_task
 from raftd.tasks.clients import SharedClients
 from raftd.tasks.codec import CallCodec
-from raftd.tasks.journal import Halted
 from raftd.tasks.middleware import Middleware, wrap
-from raftd.tasks.waiters import run_now
+from raftd.tasks.workflows.branches import Branches, scope
+from raftd.tasks.workflows.errors import Halted
+from raftd.tasks.workflows.turns import run_now
 from raftd.work import DeadLetter, Snooze
 from raftd.work.options import JobFunction, is_async
 from raftd.work.outcome import FunctionAttempt
@@ -34,13 +37,13 @@ from raftd.work.runners.awaits import finish_background_puts
 #: An exception class or several, as in an `except` clause.
 RetryOn = type[Exception] | tuple[type[Exception], ...]
 #: The exceptions of a function that its steps can have caused.
-_ENDINGS = Exception, BaseExceptionGroup, Halted
+_ENDINGS = Exception, BaseExceptionGroup, Halted, asyncio.CancelledError
 
 
-def check_retry_on(tube: str, retry_on: RetryOn) -> tuple[type[Exception], ...]:
+def check_retry_on(subject: str, retry_on: RetryOn) -> tuple[type[Exception], ...]:
     kinds = tuple(retry_on) if isinstance(retry_on, tuple | list) else (retry_on,)
     if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
-        raise TypeError(f"task {tube}: retry_on must be an exception class or a tuple of them")
+        raise TypeError(f"{subject}: retry_on must be an exception class or a tuple of them")
     return kinds
 
 
@@ -68,6 +71,7 @@ class TaskHandler:
         self._context = context
         self._tube = tube
         self._function = function
+        self._package = str(getattr(function, "__module__", "")).partition(".")[0]
         self._codec = codec
         #: The exceptions whose effect is left to the worker.
         self._passed_on = (*retry_on, *VERDICTS, ResultGone)
@@ -81,7 +85,9 @@ class TaskHandler:
         call: JobFunction = self._call_async if has_loop else self._call
         for each in reversed(self._context.middleware):
             call = wrap(call, each, self._tube)
-        return partial(self._handle_async if has_loop else self._handle, call)
+        handler = partial(self._handle_async if has_loop else self._handle, call)
+        vars(handler)["has_steps"] = True  # see `Attempt.prepare`
+        return handler
 
     def _handle(self, call: JobFunction, job: Job) -> bytes | None:
         failure = None
@@ -134,45 +140,62 @@ class TaskHandler:
 
     def _call(self, job: Job) -> bytes:
         task = find_running_task()
-        if internal.find_reservation(job).job.checkpoints:
-            run_now(task.open_journal().load())
-        arguments = self._start(task)
+        assert task is not None
+        if _has_begun(job):
+            run_now(task.open_workflow().start())
+        arguments, value, raised = self._start(task), None, None
         try:
             value = self._function(**arguments)
         except _ENDINGS as error:
-            if task.journal is None:
+            if task.workflow is None:
                 raise
-            task.pause = task.journal.conclude(error)
-            return b""
-        if task.journal is not None:
-            task.pause = task.journal.conclude(None)
-        return b"" if task.pause else self._codec.encode_result(value)
+            raised = error
+        finally:
+            _watch_puts(None)
+        if task.workflow is not None:
+            task.pause = run_now(task.workflow.conclude(raised, task.effect))
+        return self._encode_result(task, value)
 
     async def _call_async(self, job: AsyncJob) -> bytes:
         task = find_running_task()
-        if internal.find_reservation(job).job.checkpoints:
-            await task.open_journal().load()
-        arguments = self._start(task)
+        assert task is not None
+        task.branches = Branches(self._package)
+        if _has_begun(job):
+            await task.open_workflow().start()
+        arguments, value, raised = self._start(task), None, None
+        outer = scope.set(task.branches)
         try:
             value = await self._function(**arguments)
         except _ENDINGS as error:
-            if task.journal is None:
+            if task.workflow is None:
                 raise
-            await task.journal.close()
-            task.pause = task.journal.conclude(error)
-            return b""
-        if task.journal is not None:
-            await task.journal.close()
-            task.pause = task.journal.conclude(None)
-        return b"" if task.pause else self._codec.encode_result(value)
+            raised = error
+        finally:
+            _watch_puts(None)
+            with suppress(ValueError):  # the garbage collector closes a task in another context
+                scope.reset(outer)
+        if task.workflow is not None:
+            task.pause = await task.workflow.conclude(raised, task.effect)
+        return self._encode_result(task, value)
 
     def _start(self, task: RunningTask) -> dict[str, Any]:
         """Return the arguments. The handler of a dead job receives only those that it declares."""
-        skips_unknown = task.failure is not None
-        traits = internal.find_reservation(task.job).job.traits
-        arguments = self._codec.decode_arguments(task.job.body, traits, skips_unknown)
+        skips_unknown, reservation = task.failure is not None, internal.find_reservation(task.job)
+        arguments = self._codec.decode_arguments(
+            task.job.body, reservation.job.traits, skips_unknown
+        )
+        if reservation.read_signals is None:  # a successor receives the signals that arrive now
+            reservation.read_signals = {}
         task.has_started = True
+        _watch_puts(task.job_put)
         return arguments
+
+    def _encode_result(self, task: RunningTask, value: object) -> bytes:
+        if task.workflow is not None and task.workflow.is_cancelled:
+            task.puts, task.successors, task.heirs = [], [], []
+        elif task.pause is None:
+            return self._codec.encode_result(value)
+        return b""
 
     def _may_retry(self, error: Exception) -> bool:
         if isinstance(error, ExceptionGroup) and error.subgroup(self._passed_on) is not None:
@@ -181,8 +204,19 @@ class TaskHandler:
 
     def _check_retry(self, task: RunningTask, error: Exception) -> None:
         """Raise DeadLetter unless `retry_on` allows a retry, or the function has not run."""
-        if task.has_started and not self._may_retry(error):
+        is_step_retry = internal.find_reservation(task.job).until is not None
+        if task.has_started and not (is_step_retry or self._may_retry(error)):
             raise DeadLetter(error) from error
+
+
+def _has_begun(job: Job | AsyncJob) -> bool:
+    delivery = internal.find_reservation(job).job
+    return bool(delivery.checkpoints or delivery.needs_cleanup)
+
+
+def _watch_puts(on_put: Callable[[str], None] | None) -> None:
+    if isinstance(attempt := current_attempt.get(), FunctionAttempt):
+        attempt.on_put = on_put
 
 
 def _check_can_finish(task: RunningTask) -> None:

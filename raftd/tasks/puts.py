@@ -25,7 +25,6 @@ from raftd.client.calls.put_options import AllOptions, JobOptions, KeyedOptions,
 from raftd.client.calls.tracing import trace_put
 from raftd.tasks.clients import SharedClients
 from raftd.tasks.initial_policy import InitialPolicy
-from raftd.tasks.journal import current_step
 from raftd.work.integrations.transactions import Transaction, call_after_commits, find_transactions
 
 
@@ -95,6 +94,8 @@ class Put(NamedTuple):
         return Successor(self.tube, self.body, **options)
 
 
+#: The name of the step whose function is running, or "".
+current_step: ContextVar[str] = ContextVar("raftd_step", default="")
 _innermost: ContextVar[Block | None] = ContextVar("raftd_block", default=None)
 
 

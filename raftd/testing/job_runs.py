@@ -13,18 +13,19 @@ from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
+from queue import SimpleQueue
 from typing import Any, cast
 
 import msgspec
 
-from raftd.client import internal
+from raftd.client import JobInfo, NotFound, internal
 from raftd.client.blocking import Client, Job
 from raftd.client.calls.attempts import current_attempt
 from raftd.client.calls.base import Call, T
 from raftd.client.verdicts import VERDICTS
 from raftd.common.errors import RaftdError
 from raftd.common.limits import MIN_ENDLESS_PAUSE_MS
-from raftd.protocol.schema.checkpoint_names import DEADLINE, SIGNAL, split_name
+from raftd.protocol.schema import checkpoint_names as names
 from raftd.tasks import App
 from raftd.testing.fake_jobs import OUTCOMES
 from raftd.work.bridge import BridgedJob
@@ -43,6 +44,8 @@ _SHORTEST_DELAY_S = 0.001
 _MAX_THREAD_WAIT_S = 10.0
 #: Runs of one job after which its waits are assumed to be an endless loop.
 _MAX_RUNS = 1_000
+#: Time for which a job that has exceeded its time limit stays reserved while its handler ends.
+_STOP_MS = 60_000
 #: The runners of `async def` handlers, by process and thread.
 _runners: dict[tuple[int, int], asyncio.Runner] = {}
 #: The calls that the handlers of the current `_Run` have passed to the threads of the event loop.
@@ -264,6 +267,7 @@ class _Run:
 
     def _reserve(self, client: Client) -> Iterator[tuple[Attempt, JobFunction]]:
         """Yield each ready job once, and again after each of its waits."""
+        internal.run_in_core(client, lambda core, _: setattr(core, "stop_ms", _STOP_MS))
         while True:
             burst = Burst(client, list(self._handlers), trusts_others=False)
             while (job := burst.reserve()) is not None:
@@ -274,17 +278,18 @@ class _Run:
                 if self._run_counts[job.id] > _MAX_RUNS:
                     raise RuntimeError(f"job {job.id} has not ended after {_MAX_RUNS:,} waits")
                 observed = _ObservedJob(client, internal.find_reservation(job))
-                yield Attempt(observed), self._handlers[job.tube]
+                (attempt := Attempt(observed)).prepare(self._handlers[job.tube])
+                yield attempt, self._handlers[job.tube]
             if not (self._skip_waits and self._end_first_wait(client)):
                 return
 
     def _end_first_wait(self, client: Client) -> bool:
         """End the sleep or timeout that is due first. Return False if there is none."""
         waits = [
-            (job.left, job.id, split_name(job.awaits)[1])
+            (job.left, job.id, name)
             for tube in self._handlers
             for job in client.find(tube, state="delayed")
-            if job.awaits.startswith((DEADLINE, SIGNAL)) and job.left * 1000 < MIN_ENDLESS_PAUSE_MS
+            if job.left * 1000 < MIN_ENDLESS_PAUSE_MS and (name := _find_timer(job))
         ]
         if waits:
             client.send_signal(*min(waits)[1:])
@@ -294,7 +299,19 @@ class _Run:
         attempt.conclude(retry_delay_s=0)
         if self._skip_backoff and attempt.outcome.name == "failed":
             attempt.outcome = AttemptOutcome("failed", attempt.outcome.error, _SHORTEST_DELAY_S)
-        return _report(attempt, self._raise_errors)
+        try:
+            return _report(attempt, self._raise_errors)
+        finally:
+            if self._skip_backoff and attempt.reservation.until_ms:  # a step has its own backoff
+                with suppress(NotFound):
+                    internal.find_client(attempt.job).kick_job(attempt.job.id)
+
+
+def _find_timer(job: JobInfo) -> str:
+    """Return the name of the sleep or timeout that ends the job's delay, or ""."""
+    awaited = map(names.parse, (job.awaits, *job.other_awaits))
+    first = next((each for each in awaited if each.prefix != names.RESULT), None)
+    return first.name if first and first.prefix in (names.DEADLINE, names.SIGNAL) else ""
 
 
 def _report(attempt: Attempt, raise_errors: bool) -> JobRun:
@@ -310,6 +327,8 @@ def _report(attempt: Attempt, raise_errors: bool) -> JobRun:
     if job.timed_out and attempt.outcome.name == "failed":
         error = TimeoutError(attempt.outcome.error)
     outcome = job.outcome if attempt.is_job_finished and attempt.error is None else None
+    if attempt.reservation.is_cleaning_up and attempt.outcome.name == "done":
+        outcome = "cancelled"
     return JobRun(job.id, outcome or attempt.outcome.name, attempt.value, error)
 
 
@@ -337,6 +356,11 @@ def _run_in_executor(
 
 def _commit(attempt: Attempt) -> RaftdError | None:
     """Report the outcome. Return the error that has prevented its commit."""
+    if attempt.job.timed_out:
+        replies: SimpleQueue[object] = SimpleQueue()
+        internal.fail_overdue(attempt.job, attempt.traceback, replies.put)
+        replies.get()
+        return None
     try:
         try:
             attempt.report(wait=True)

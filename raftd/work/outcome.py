@@ -102,6 +102,12 @@ class FunctionAttempt(TaskAttempt):
         self.failed_step = ""
         #: Why the return value is not stored.
         self.result_problem = ""
+        #: Called with the tube of each job that the function puts.
+        self.on_put: Callable[[str], None] | None = None
+
+    def job_put(self, tube: str) -> None:
+        if self.on_put is not None:
+            self.on_put(tube)
 
     @property
     def can_succeed(self) -> bool:
@@ -170,6 +176,11 @@ class Attempt:
         if self.job.timed_out or (self.is_overdue and not self.job.is_held):
             return "the time limit"
         return "the cancellation" if self.job.cancelled else ""
+
+    def prepare(self, function: JobFunction) -> None:
+        """Let a job that was cancelled between its steps run, if `function` can clean up."""
+        if self.reservation.job.needs_cleanup:
+            self.reservation.is_cleaning_up = getattr(function, "has_steps", False)
 
     def call(self, function: JobFunction, block: AbstractContextManager[None] = _NO_BLOCK) -> None:
         with self, ProcessSpan(self.job), block:
@@ -272,7 +283,8 @@ class Attempt:
         if self.reservation.lacks_room and self.outcome.name == "failed" and not job.timed_out:
             self.outcome = msgspec.structs.replace(self.outcome, name="postponed")
         is_last = job.attempts + 1 >= (self.reservation.default_max_attempts or inf)
-        if is_last and self.outcome.name == "failed" and not job.timed_out:
+        is_last = is_last and not (job.timed_out or self.reservation.until)
+        if is_last and self.outcome.name == "failed":
             self.outcome = AttemptOutcome("dead-lettered", self.outcome.error)
         if self.outcome.name not in _HARMLESS and self.outcome.suspension is None:
             self.traceback = self._format_traceback()
@@ -372,6 +384,8 @@ class Attempt:
             else:
                 self.warn(event, problem)
             return False
+        if name == "done" and self.reservation.is_cleaning_up:
+            name = "cancelled"
         level = logging.INFO if name in _HARMLESS else logging.WARNING
         if self.state.result_problem and name == "done":
             detail = f"the return value was not stored: {self.state.result_problem}"

@@ -91,6 +91,9 @@ class TaskAttempt:
         finally:
             current_attempt.reset(previous)
 
+    def job_put(self, tube: str) -> None:
+        """Note that the task is putting a job."""
+
     def request_failed(self, error: BaseException) -> None:
         self.error = error
 

@@ -53,15 +53,15 @@ def write(
     return call if child is None else trace_put(call)
 
 
-def suspend(
-    job: operations.JobAndToken, name: str, delay_s: float, seen: int, children: bool
-) -> Suspended:
-    """Return the verdict for a job that waits for the checkpoint `name`. `delay_s` can be inf."""
-    delay_ms = ceil(min(max(0, delay_s * 1000), ENDLESS_PAUSE_MS))
-    release = operations.Release(
-        [job], delay_ms, None, True, operations.Wakeup(name, seen, children)
-    )
-    return Suspended(f"awaits {name}", release)
+def suspend(job: operations.JobAndToken, until: operations.Wakeup, delay_s: float) -> Suspended:
+    """Return the verdict for a job that waits between its steps."""
+    release = operations.Release([job], to_delay_ms(delay_s), None, True, until)
+    return Suspended(f"awaits {', '.join((until.name, *until.others))}", release)
+
+
+def to_delay_ms(delay_s: float) -> int:
+    """Return the delay of a suspension. `delay_s` can be negative or infinite."""
+    return ceil(min(max(0, delay_s * 1000), ENDLESS_PAUSE_MS))
 
 
 def postpone(job: operations.JobAndToken, reason: str) -> Suspended:

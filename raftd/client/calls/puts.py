@@ -106,6 +106,8 @@ def put_unique(tube: str, body: bytes, options: AllOptions) -> Call[UniquePutRes
 
 
 def _to_call(put: operations.Put, convert: Callable[[r.InsertedMany], T]) -> Call[T]:
+    if (attempt := current_attempt.get()) is not None:
+        attempt.job_put(put.tube)
     return Call(put, r.InsertedMany, convert, partial(_reject_put, put))
 
 

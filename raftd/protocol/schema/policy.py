@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Annotated, Literal
+from zlib import crc32
 
 import msgspec
 
@@ -13,6 +14,9 @@ from raftd.protocol.schema.levels import Since, ValuesSince
 MAX_DEAD_LETTER_CHAIN = 8
 #: Unit of the backoff factor and of the rounded rate.
 THOUSANDTHS = 1_000
+#: Maximum retry jitter, in thousandths of the delay. It spreads out the retries of jobs that failed
+#: together.
+_JITTER = 100
 
 #: Lower levels round an exact rate, but reject a rate that is too slow for their unit.
 _SLOW_RATES = ValuesSince(12, lambda per_s: per_s < 1 / THOUSANDTHS)
@@ -131,3 +135,20 @@ def forms_cycle(tube: str, find_policy: Callable[[str], Policy | None]) -> bool:
             return True
         policy = find_policy(policy.dead_letter)
     return policy is not None and bool(policy.dead_letter)
+
+
+def backoff_ms(policy: Policy, job: int, attempts: int) -> int:
+    """Return the deterministic retry delay for `job` after `attempts` failures."""
+    if not policy.backoff_ms:
+        return 0
+    if policy.backoff_factor:
+        delay = policy.backoff_ms[0]
+        for _ in range(attempts - 1):
+            if delay >= policy.backoff_max_ms:
+                break
+            delay = delay * policy.backoff_factor // THOUSANDTHS
+        delay = min(delay, policy.backoff_max_ms)
+    else:
+        delay = policy.backoff_ms[min(attempts, len(policy.backoff_ms)) - 1]
+    jitter = crc32(b"%d %d" % (job, attempts)) % (2 * _JITTER + 1) - _JITTER
+    return delay + delay * jitter // THOUSANDTHS

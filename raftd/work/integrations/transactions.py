@@ -14,6 +14,9 @@ from typing import Protocol
 class Transaction(Protocol):
     """A database connection that is in an `atomic` block."""
 
+    #: The blocks that are open, outermost first.
+    atomic_blocks: list[object]
+
     def on_commit(self, call: Callable[[], None], /) -> None: ...
 
 

@@ -117,10 +117,11 @@ class TaskRunner:
 
     async def _run(self, attempt: Attempt) -> None:
         """Begin and report an attempt in the steps of its function, so no other task intervenes."""
+        attempt.prepare(function := self._functions[attempt.job.tube])
         if not self._lifecycle.begin(attempt):
             return
         job = BridgedJob(attempt.job)
-        await attempt.call_async(self._functions[job.tube], job, self._stop)
+        await attempt.call_async(function, job, self._stop)
         attempt.context = copy_context()
         if attempt.error is not None and not isinstance(attempt.error, Snooze):
             self._pool_calls.attempt_failed(attempt)

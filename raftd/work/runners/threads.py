@@ -39,6 +39,7 @@ class ThreadRunner:
                     self._tasks.start(attempt)
                     continue
                 attempt.thread = threading.current_thread()
+                attempt.prepare(self._functions[attempt.job.tube])
                 if not lifecycle.begin(attempt):
                     continue
                 self._call(attempt)

@@ -13,8 +13,8 @@ from unittest.mock import patch
 import pytest
 
 from raftd.client import Backoff, Client, Conflict, NotAuthorized, PolicyDocument, TubeFull
+from raftd.protocol.schema.policy import backoff_ms
 from raftd.protocol.wire.policy_document import to_policy
-from raftd.server.jobs.policies.retries import backoff_ms
 from raftd.tasks import App, declarations
 from raftd.testing import run_tasks
 from tests.support import forks

@@ -21,7 +21,7 @@ from raftd.common.limits import (
     MAX_FAILED_ATTEMPTS,
     MAX_TRACEBACK_LENGTH,
 )
-from raftd.protocol.schema.policy import NO_POLICY
+from raftd.protocol.schema.policy import NO_POLICY, backoff_ms
 from raftd.server.jobs import reservations
 from raftd.server.jobs.auth import permissions
 from raftd.server.jobs.capacity import headroom
@@ -149,7 +149,7 @@ def _postpone(queue: Queue, job: Job, report: Report) -> Report:
     backoff = retries.NO_ROOM_BACKOFF
     if max_ms := headroom.find_max_delay_ms(queue, job):
         backoff = replace(backoff, backoff_max_ms=min(max_ms, backoff.backoff_max_ms))
-    delay_ms = report.delay_ms or retries.backoff_ms(backoff, job.id, count)
+    delay_ms = report.delay_ms or backoff_ms(backoff, job.id, count)
     job.activity.delay_ms = delay_ms
     return report._replace(delay_ms=delay_ms)
 
@@ -190,9 +190,9 @@ def _choose_delay_ms(queue: Queue, job: Job, report: Report, run_ms: int) -> int
         return report.delay_ms
     count = records.failed_attempts(queue, job)
     if queue.rules.unifies_failures and count > 1:
-        return retries.backoff_ms(retries.to_default_backoff(run_ms), job.id, count)
+        return backoff_ms(retries.to_default_backoff(run_ms), job.id, count)
     if report.default_backoff and queue.rules.has_default_backoff:
-        return retries.backoff_ms(retries.DEFAULT_BACKOFF, job.id, count)
+        return backoff_ms(retries.DEFAULT_BACKOFF, job.id, count)
     return 0
 
 

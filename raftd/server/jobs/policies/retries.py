@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from zlib import crc32
-
 from msgspec.structs import replace
 
-from raftd.protocol.schema.policy import THOUSANDTHS, DeadReason, Policy
+from raftd.protocol.schema.policy import THOUSANDTHS, DeadReason, Policy, backoff_ms
 from raftd.server.jobs import placement, reservations
 from raftd.server.jobs.model.job import Job, SessionKey
 from raftd.server.jobs.model.job_events import JobEventKind
@@ -15,9 +13,6 @@ from raftd.server.jobs.state import Queue
 from raftd.server.jobs.tracking.departures import Departure
 from raftd.server.jobs.workflows import parents_and_replacements
 
-#: Maximum retry jitter, in thousandths of the delay. It spreads out the retries of jobs that failed
-#: together.
-_JITTER = 100
 #: The delays that `Fail.default_backoff` selects. From feature level 10 on, only the first applies.
 DEFAULT_BACKOFF = Policy(backoff_ms=(100,), backoff_factor=2 * THOUSANDTHS, backoff_max_ms=10_000)
 #: The delays of a job whose next step lacks room. Each attempt repeats its work in vain.
@@ -38,23 +33,6 @@ def to_default_backoff(run_ms: int) -> Policy:
         backoff_ms=(max(run_ms, *DEFAULT_BACKOFF.backoff_ms),),
         backoff_max_ms=max(2 * run_ms, _MAX_DEFAULT_DELAY_MS),
     )
-
-
-def backoff_ms(policy: Policy, job: int, attempts: int) -> int:
-    """Return the deterministic retry delay for `job` after `attempts` failures."""
-    if not policy.backoff_ms:
-        return 0
-    if policy.backoff_factor:
-        delay = policy.backoff_ms[0]
-        for _ in range(attempts - 1):
-            if delay >= policy.backoff_max_ms:
-                break
-            delay = delay * policy.backoff_factor // THOUSANDTHS
-        delay = min(delay, policy.backoff_max_ms)
-    else:
-        delay = policy.backoff_ms[min(attempts, len(policy.backoff_ms)) - 1]
-    jitter = crc32(b"%d %d" % (job, attempts)) % (2 * _JITTER + 1) - _JITTER
-    return delay + delay * jitter // THOUSANDTHS
 
 
 def job_failed(

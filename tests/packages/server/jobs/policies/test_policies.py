@@ -13,7 +13,7 @@ from raftd.protocol.schema import commands as c
 from raftd.protocol.schema import operations
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.levels import ADMISSION_LEVEL
-from raftd.protocol.schema.policy import MAX_DEAD_LETTER_CHAIN, Policy, PolicyChange
+from raftd.protocol.schema.policy import MAX_DEAD_LETTER_CHAIN, Policy, PolicyChange, backoff_ms
 from raftd.protocol.wire.policy_document import PolicyDocument, to_policy
 from raftd.server.jobs.handlers import replay
 from raftd.server.jobs.levels.old_limits import MAX_EVICTIONS, trim_results
@@ -22,7 +22,6 @@ from raftd.server.jobs.model.job import JobState
 from raftd.server.jobs.model.job_events import JobEventKind
 from raftd.server.jobs.policies import overflow_and_dead_letters
 from raftd.server.jobs.policies.retained_results import FinishedJob
-from raftd.server.jobs.policies.retries import backoff_ms
 from raftd.server.jobs.snapshot.read import load
 from raftd.server.jobs.snapshot.write import dump
 from raftd.server.jobs.work_budget import COSTS
