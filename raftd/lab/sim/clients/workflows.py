@@ -134,9 +134,11 @@ def choose_mailbox_operations(
     job, result = (held.id, held.token), random.choice((b"", body))
     step = random.choice((join(STEP, name, random.randint(1, 3)), MAILBOX + name))
     read = random.choice(({}, {name: 1}, {name: 1}, {"m": 2, "a": 1}, None))
+    succeed: list[o.ConnectionOperation] = [o.DeleteAndPut(job, [put], result, "", read)]
+    finish: list[o.ConnectionOperation] = [o.Delete([job], result, None, "", read)]
     ends: tuple[list[o.ConnectionOperation], ...] = (
-        *[[o.DeleteAndPut(job, [put], result, "", read)]] * 3,
-        *[[o.Delete([job], result, None, "", read)]] * 2,
+        *[succeed] * 3,
+        *[finish] * 2,
         [o.DeadLetter([job]), o.Signal(held.id, name, b"fixed", replaces=1)],
         [],
     )
@@ -167,14 +169,13 @@ def vary_checkpoint_operation(
     others = random.choice(((), (SIGNAL + "b",), (ERROR + "a", SIGNAL + "é")))
     child_ids = tuple(id for id in ids[-3:] if random.random() < 0.2)
     until = replace(operation.until, others=others, child_ids=child_ids)
-    return random.choice(
-        [
-            *[replace(operation, until=until)] * 4,
-            o.Fail(operation.jobs, operation.delay_ms, "a try has failed", until=until),
-            o.Fail(operation.jobs, lacks_room=True),
-            o.Release(operation.jobs, is_unfinished=True),
-        ]
-    )
+    choices: list[o.ConnectionOperation] = [
+        *[replace(operation, until=until)] * 4,
+        o.Fail(operation.jobs, operation.delay_ms, "a try has failed", until=until),
+        o.Fail(operation.jobs, lacks_room=True),
+        o.Release(operation.jobs, is_unfinished=True),
+    ]
+    return random.choice(choices)
 
 
 def choose_import(
