@@ -115,7 +115,8 @@ def print_attributes(job: JobInfo) -> None:
         "children": job.children and format_children(job.children),
         "waits_for": _WAIT_REASONS.get(job.waits_for),
         "checkpoints": job.checkpoints or None,
-        "awaits": job.awaits or None,
+        "awaits": ", ".join(filter(None, (job.awaits, *job.other_awaits))) or None,
+        "other_awaits": None,
     }
     if job.awaits and job.left * 1000 >= MIN_ENDLESS_PAUSE_MS:
         fields |= {"delay": None, "left": None}

@@ -38,6 +38,8 @@ StepState = Literal[
     "replayed",
 ]
 
+_WITHOUT_END = "started", "abandoned"
+
 
 class TimelineRow(msgspec.Struct):
     """A try of a step, a wait, a child, or an event of the job, `start_s` seconds after its put.
@@ -48,8 +50,8 @@ class TimelineRow(msgspec.Struct):
     `unread` for a signal that a finished job has not read, and `started` if the end is unknown.
     `duration_s`: null if it is unknown. `value`: the start of the result, the signal or the error.
     `child`: the id of a child, if it is known. `number`: the use of a repeated name, or the place
-    in a mailbox. `attempt`: the try of a step, if it is stored. `remedy`: the commands that let the
-    job continue.
+    in a mailbox. `attempt`: the number of a try, if several tries of the step are stored. `remedy`:
+    the commands that let the job continue.
     """
 
     name: str
@@ -78,8 +80,8 @@ def build_timeline(
         timeline.add(checkpoint)
     timeline.add_waits()
     timeline.add_error()
-    if job.children is not None:
-        _mark_dead_children(timeline.rows, job.children.dead + job.children.buried, find_job)
+    timeline.remove_child_timeouts()
+    _mark_dead_children(timeline.rows, job, find_job)
     for row in timeline.rows:
         row.start_s = round(row.start_s, 3)
     return timeline.rows
@@ -132,7 +134,6 @@ class _Timeline:
             case names.RESULT:
                 row = self._children.get(key) or self._append(name, "child", time_s)
                 _end(row, "done", time_s, value)
-                self._drop_deadline(name.name, always=True)
             case names.DEADLINE if name.name in self._mailboxes or key not in self._signals:
                 self._drop_deadline(name.name)
                 self._deadlines[key] = self._append(name, "wait", time_s)
@@ -190,6 +191,15 @@ class _Timeline:
         elif failure := self._describe_failure(step, error):
             self.rows.insert(self._find_index(death) if death else len(self.rows), failure)
 
+    def remove_child_timeouts(self) -> None:
+        """Remove the deadlines of the waits for children, unless they have elapsed."""
+        children = {name for name, _ in self._children}
+        self.rows = [
+            row
+            for row in self.rows
+            if not (row.kind == "wait" and row.name in children and row.state in _WITHOUT_END)
+        ]
+
     def _describe_failure(self, step: str, error: str) -> TimelineRow | None:
         """Return the row for an error that has no checkpoint."""
         if step:
@@ -222,7 +232,6 @@ class _Timeline:
             row.value = "for its next try"
             return row
         if name.prefix in (names.CHILD, names.RESULT):
-            self._drop_deadline(name.name, always=True)
             return self._children.get(key) or self._append(name, "child", self._last_s)
         if name.prefix == names.DEADLINE:
             if any(
@@ -243,7 +252,10 @@ class _Timeline:
         if last and last.state == "started":
             return last
         row = self._steps[name.name, name.use] = self._append(name, "step", time_s)
-        row.attempt = name.attempt or (last.attempt + 1 if last and last.attempt else None)
+        # A single stored try has no number, because a plain step does not store its first tries.
+        if last:
+            row.attempt = name.attempt or (last.attempt or 1) + 1
+            last.attempt = last.attempt or row.attempt - 1
         return row
 
     def _end_wait(self, name: names.Name, time_s: float) -> TimelineRow:
@@ -264,9 +276,9 @@ class _Timeline:
         key = next((key for key in reversed(self._deadlines) if key[0] == name), None)
         return self._deadlines.pop(key) if key else None
 
-    def _drop_deadline(self, name: str, always: bool = False) -> None:
-        """Remove the open deadline of a mailbox or a child, which another row stands for."""
-        if (always or name in self._mailboxes) and (row := self._pop_deadline(name)):
+    def _drop_deadline(self, name: str) -> None:
+        """Remove the open deadline of a mailbox, which the row of an early signal stands for."""
+        if name in self._mailboxes and (row := self._pop_deadline(name)):
             del self.rows[self._find_index(row)]
 
     def _find_index(self, row: TimelineRow) -> int:
@@ -282,13 +294,16 @@ class _Timeline:
 
 
 def _mark_dead_children(
-    rows: Iterable[TimelineRow], count: int, find_job: Callable[[int], JobInfo | None]
+    rows: Iterable[TimelineRow], parent: JobInfo, find_job: Callable[[int], JobInfo | None]
 ) -> None:
+    count = parent.children.dead + parent.children.buried if parent.children else 0
     for row in rows:
         if count and row.child and row.state in ("started", "waiting"):
             child = find_job(row.child)
             if child is not None and _is_dead(child):
-                row.state, row.value, row.remedy = "dead", child.error, f"raftd replay {child.id}"
+                row.state, row.value, row.duration_s = "dead", child.error, None
+                dead = (job for job in (child, parent) if _is_dead(job))
+                row.remedy = " && ".join(f"raftd replay {job.id}" for job in dead)
                 count -= 1
 
 

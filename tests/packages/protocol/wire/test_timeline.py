@@ -57,23 +57,23 @@ CASES = {
     "a poll": (
         ["start/1:a", 'error/1:a={"snoozed":true}'],
         {"awaits": "step:a"},
-        ["a/1 step waiting for its next try"],
+        ["a step waiting for its next try"],
     ),
     "a handled failure": (
         [f"error/1:a={FINAL}", f"failure:a={FINAL}"],
         {},
-        ["a/1 step handled OSError: down"],
+        ["a step handled OSError: down"],
     ),
     "a long error": (
         ['error/1:a={"error":"' + "x" * 188 + '\\u00e9"}'],
         {},
-        [f"a/1 step failed {'x' * 188}…"],
+        [f"a step failed {'x' * 188}…"],
     ),
-    "a running step": (["start/1:a"], {"state": "reserved"}, ["a/1 step running"]),
+    "a running step": (["start/1:a"], {"state": "reserved"}, ["a step running"]),
     "a crash in a step": (
         ["step:a=1", "start/1:b", "death:=orders"],
         {**DEAD, "error": CRASH},
-        ["a step done 1", f"b/1 step failed {CRASH}", "job dead died in orders"],
+        ["a step done 1", f"b step failed {CRASH}", "job dead died in orders"],
     ),
     "a crash in an unknown step": (
         ["step:a=1", "death:=orders"],
@@ -104,6 +104,11 @@ CASES = {
         ["child:c=8", "deadline:timer=5", "deadline#2:c=9"],
         {"awaits": "deadline:timer", "other_awaits": ("signal:paid", "result:c", "deadline#2:c")},
         ["c child waiting", "timer sleep waiting", "paid wait waiting"],
+    ),
+    "the timeouts of the waits for a child": (
+        ["child:c=8", "deadline#2:c=9", "signal#2:c", "deadline#3:c=9", "signal:paid=1"],
+        {"awaits": "signal:delivered"},
+        ["c child started", "c#2 wait elapsed", "paid wait received 1", "delivered wait waiting"],
     ),
     "the loser of a race": (
         ["deadline:timer=5", "signal:paid=1"],
@@ -136,6 +141,8 @@ def test_dead_child_has_the_command_that_replays_it():
         ("pack child started", ""),
         ("pack#2 child dead sold out", "raftd replay 9"),
     ]
+    rows = build(["child:pack=9", "death:=orders"], children, **DEAD)
+    assert rows[0].remedy == "raftd replay 9 && raftd replay 7"
 
 
 def test_invalid_signal_has_the_command_that_replaces_it():
