@@ -23,6 +23,7 @@ from raftd.client.calls.attempts import current_attempt
 from raftd.client.core.reservations import describe_time_limit
 from raftd.work import Bury, Retry, Snooze
 from raftd.work.integrations import tracker
+from raftd.work.outcome import FunctionAttempt
 from raftd.work.runners.interruption import JobInterrupted
 
 if TYPE_CHECKING:
@@ -53,6 +54,22 @@ class RaftdIntegration(Integration):
         tracker.current = _Tracker()
         add_global_event_processor(_drop_duplicate)
         add_global_event_processor(_remove_own_variables)
+        _hide_waits(sentry_sdk.monitor)
+        _hide_waits((_sdk.tracing if _IS_VERSION_2 else _sdk.traces).Span)
+
+
+def _hide_waits(class_: Any) -> None:
+    """Let a context manager of the SDK see a normal end if a task is unwound for a wait."""
+    end = class_.__exit__
+
+    def end_without_wait(self: object, kind: object, error: object, traceback: object) -> object:
+        attempt = current_attempt.get()
+        is_wait = isinstance(attempt, FunctionAttempt) and attempt.is_waiting()
+        if is_wait and not isinstance(error, Exception):
+            kind = error = traceback = None
+        return end(self, kind, error, traceback)
+
+    class_.__exit__ = end_without_wait
 
 
 def _is_enabled() -> bool:

@@ -36,7 +36,9 @@ from raftd.protocol.schema.levels import DECLARATIONS_LEVEL
 from raftd.protocol.schema.operations import Operation
 from raftd.protocol.schema.operations import ScheduleOption as ScheduleOption
 from raftd.protocol.schema.operations import UnsentResult as UnsentResult
+from raftd.protocol.schema.operations import Wakeup as Wakeup
 from raftd.protocol.schema.policy import PolicyChange as PolicyChange
+from raftd.protocol.schema.policy import backoff_ms as backoff_ms
 from raftd.protocol.schema.search import Search
 from raftd.protocol.wire import declarations as declarations
 from raftd.protocol.wire import policy_document as policy_document

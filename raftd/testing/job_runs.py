@@ -44,6 +44,8 @@ _SHORTEST_DELAY_S = 0.001
 _MAX_THREAD_WAIT_S = 10.0
 #: Runs of one job after which its waits are assumed to be an endless loop.
 _MAX_RUNS = 1_000
+#: The outcomes after which a job runs again in the same pass, if it is ready.
+_CONTINUED = "suspended", "cancelled"
 #: Time for which a job that has exceeded its time limit stays reserved while its handler ends.
 _STOP_MS = 60_000
 #: The runners of `async def` handlers, by process and thread.
@@ -266,12 +268,12 @@ class _Run:
         return list(self._runs.values())
 
     def _reserve(self, client: Client) -> Iterator[tuple[Attempt, JobFunction]]:
-        """Yield each ready job once, and again after each of its waits."""
+        """Yield each ready job once, and again after each of its waits and for its cleanup."""
         internal.run_in_core(client, lambda core, _: setattr(core, "stop_ms", _STOP_MS))
         while True:
             burst = Burst(client, list(self._handlers), trusts_others=False)
             while (job := burst.reserve()) is not None:
-                if job.id in self._runs and self._runs[job.id].outcome != "suspended":
+                if job.id in self._runs and self._runs[job.id].outcome not in _CONTINUED:
                     burst.set_aside(job)  # closing the client releases it
                     continue
                 self._run_counts[job.id] += 1

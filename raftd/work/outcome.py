@@ -104,6 +104,8 @@ class FunctionAttempt(TaskAttempt):
         self.result_problem = ""
         #: Called with the tube of each job that the function puts.
         self.on_put: Callable[[str], None] | None = None
+        #: Whether the function is being unwound for a wait, which is no error.
+        self.is_waiting: Callable[[], bool] = bool
 
     def job_put(self, tube: str) -> None:
         if self.on_put is not None:

@@ -257,7 +257,7 @@ def test_simulator_does_not_use_private_attributes_of_other_objects(module):
 #: The lab's mutants break internals on purpose, and its checks inspect the core of each client.
 _MAY_USE_INTERNALS = "raftd.lab"
 #: Private names of kombu and asyncio that the client happens to have too.
-_NAMESAKES = {"self._lookup", "asyncio.Handle._run"}
+_NAMESAKES = {"self._lookup", "asyncio.Handle._run", "future._callbacks", "task._callbacks"}
 
 
 def find_package(module: str) -> str:

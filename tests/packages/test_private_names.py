@@ -41,6 +41,7 @@ USED = [
         ("_max_workers", "_shutdown"),
     ),
     ("raftd.work.runners.awaits", "asyncio:Task", ("_log_traceback",)),
+    ("raftd.tasks.workflows.branches", "asyncio:Task", ("_exception", "_fut_waiter")),
     ("raftd.work.startup.launch", "queue", ("_PySimpleQueue",)),
     ("raftd.client.drivers.mailbox", "_thread:RLock", ("_is_owned",)),
     (

@@ -80,12 +80,6 @@ def is_new(text: str) -> bool:
     return not text.startswith(_FIRST_PREFIXES)
 
 
-def split_name(name: str) -> tuple[str, str]:
-    """Return the prefix of a checkpoint's name, and the application's name."""
-    kind, colon, rest = name.partition(":")
-    return kind + colon, rest
-
-
 def to_step_error(step: str, error: str) -> str:
     """Return the error of an attempt that has failed in `step`."""
     return f"step {json.dumps(step, ensure_ascii=False)}: {error}"

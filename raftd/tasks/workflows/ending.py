@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from traceback import walk_tb
 from typing import NamedTuple
 
+from raftd.client.internal import Wakeup
 from raftd.client.internal import checkpoint_names as names
 from raftd.client.verdicts import VERDICTS
 from raftd.common.limits import MAX_AWAITED_CHILDREN, MAX_OTHER_WAITS
-from raftd.protocol.schema.operations import Wakeup
 from raftd.tasks.workflows.errors import InvalidSignal, StepFailed
 from raftd.tasks.workflows.journal import AttemptJournal, Operation
 from raftd.tasks.workflows.store import POLL_S

@@ -38,7 +38,7 @@ class Stored(NamedTuple):
     body: bytes
 
 
-class Failure(msgspec.Struct, omit_defaults=True):
+class StoredFailure(msgspec.Struct, omit_defaults=True):
     """The value of a `failure:` checkpoint. Only a child can have another `outcome`.
 
     It is stored only if the function goes on, and other checkpoints can come first. `after` is
@@ -93,7 +93,7 @@ class Operation:
     is_retried: bool = False
     error: Exception | None = None
     #: The value of the state SEEN or FAILED.
-    value: JobResult | Failure | None = None
+    value: JobResult | StoredFailure | None = None
 
     @property
     def has_effect(self) -> bool:
@@ -348,5 +348,5 @@ class AttemptJournal:
         return any(key in self.stored for key in self._list_keys(operation))
 
 
-def decode_failure(body: bytes) -> Failure:
-    return msgspec.json.decode(body, type=Failure)
+def decode_failure(body: bytes) -> StoredFailure:
+    return msgspec.json.decode(body, type=StoredFailure)

@@ -8,17 +8,16 @@ from typing import NamedTuple
 
 from raftd.client import ResultGone, internal
 from raftd.client.errors import describe_error
+from raftd.client.internal import Wakeup, policy_document
 from raftd.client.internal import checkpoint_names as names
-from raftd.client.internal import policy_document
 from raftd.client.verdicts import limit_delay_s
-from raftd.protocol.schema.operations import Wakeup
 from raftd.tasks.workflows import time_limits
 from raftd.tasks.workflows.journal import AttemptJournal, Operation, State
-from raftd.tasks.workflows.store import Store
+from raftd.tasks.workflows.store import JournalStore
 from raftd.tasks.workflows.time_limits import StepCall
 from raftd.tasks.workflows.tries import (
     SNOOZED,
-    Interrupted,
+    StepInterrupted,
     StepSettings,
     Tries,
     describe_failure,
@@ -47,7 +46,7 @@ class StepRunner:
     def __init__(
         self,
         journal: AttemptJournal,
-        store: Store,
+        store: JournalStore,
         turns: Turns,
         may_retry: Callable[[Exception], bool],
     ) -> None:
@@ -72,7 +71,7 @@ class StepRunner:
         if isinstance(step.error, Exception) and not isinstance(step.error, Snooze):
             store.warn(f"retrying {self._describe(step, step.error)}", step.error)
         if tries.is_open and options.counts_crashes:
-            await self._count_failure(step, Interrupted(), True, tries, options)
+            await self._count_failure(step, StepInterrupted(), True, tries, options)
             return
         await store.save_unsaved()
         # After a failed attempt, the mark of a plain step shows where the next one has crashed.

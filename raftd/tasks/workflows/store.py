@@ -43,7 +43,7 @@ POLL_S = 5.0
 _TOO_FULL = "steps cannot run until other jobs have finished, because the memory is full"
 
 
-class Store:
+class JournalStore:
     """The cluster, as an attempt of `job` sees it. For an ordinary function, the methods block."""
 
     def __init__(self, job: RunningJob, journal: AttemptJournal, now: Callable[[], float]) -> None:

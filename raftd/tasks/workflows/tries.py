@@ -10,12 +10,11 @@ import msgspec
 
 from raftd.client import Backoff
 from raftd.client.errors import describe_error
+from raftd.client.internal import backoff_ms, policy_document
 from raftd.client.internal import checkpoint_names as names
-from raftd.client.internal import policy_document
 from raftd.client.verdicts import limit_delay_s
 from raftd.common.limits import MAX_ERROR_LENGTH
-from raftd.protocol.schema.policy import backoff_ms
-from raftd.tasks.workflows.journal import AttemptJournal, Failure, Operation
+from raftd.tasks.workflows.journal import AttemptJournal, Operation, StoredFailure
 from raftd.work import DeadLetter, Retry
 
 #: The backoff if neither the step nor its task has one.
@@ -46,7 +45,7 @@ class StepSettings:
         )
 
 
-class Interrupted(Exception):
+class StepInterrupted(Exception):
     """The failure of a try whose worker has crashed or stopped."""
 
     def __str__(self) -> str:
@@ -73,7 +72,7 @@ class Tries(NamedTuple):
     is_poll: bool = False
     #: The end of the backoff, or the final failure.
     due_s: float = 0.0
-    failure: Failure | None = None
+    failure: StoredFailure | None = None
 
 
 NO_TRIES = Tries()
@@ -95,16 +94,16 @@ def read_tries(journal: AttemptJournal, step: Operation) -> Tries:
         elif (ending := msgspec.json.decode(end.body, type=TryEnd)).snoozed:
             tries = Tries(number + 1, is_poll=True)
         elif ending.delay_ms is None:
-            tries = Tries(number + 1, failure=Failure(ending.error, kind=ending.kind))
+            tries = Tries(number + 1, failure=StoredFailure(ending.error, kind=ending.kind))
         else:
             due_s = end.time_s + ending.delay_ms / 1000 if end.rank > journal.kick_rank else 0.0
             tries = Tries(number + 1, failures=tries.failures + 1, due_s=due_s)
 
 
-def describe_failure(error: Exception) -> Failure:
+def describe_failure(error: Exception) -> StoredFailure:
     reason = error.error if isinstance(error, DeadLetter | Retry) else error
     kind = type(reason if isinstance(reason, BaseException) else error).__name__
-    return Failure(describe_error(reason)[:MAX_ERROR_LENGTH], kind=kind)
+    return StoredFailure(describe_error(reason)[:MAX_ERROR_LENGTH], kind=kind)
 
 
 def end_try(

@@ -297,7 +297,8 @@ class LoopTurns(Turns):
     def _halt(self) -> None:
         branches = self._branches
         for handle, owner in branches.timeouts.items():
-            if not handle.cancelled() and branches.find_awaited(owner) != "foreign":
+            is_parked = owner.is_in_operation or branches.find_awaited(owner) != "foreign"
+            if is_parked and not handle.cancelled():
                 self._check_timeout(owner)
         blocked = (each for each in branches.live.values() if not each.is_in_operation)
         self.awaits_lock = any(branches.find_awaited(each) == "lock" for each in blocked)

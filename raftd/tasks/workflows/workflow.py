@@ -23,14 +23,14 @@ from raftd.tasks.workflows.branches import Branches, scope
 from raftd.tasks.workflows.errors import Cancelled, Halted, InvalidSignal, StepFailed
 from raftd.tasks.workflows.journal import (
     AttemptJournal,
-    Failure,
     Kind,
     Operation,
     State,
+    StoredFailure,
     decode_failure,
 )
 from raftd.tasks.workflows.steps import StepRunner
-from raftd.tasks.workflows.store import POLL_S, Store
+from raftd.tasks.workflows.store import POLL_S, JournalStore
 from raftd.tasks.workflows.time_limits import StepCall
 from raftd.tasks.workflows.tries import StepSettings
 from raftd.tasks.workflows.turns import LoopTurns, Turns
@@ -77,7 +77,7 @@ class Workflow:
     ) -> None:
         self._journal = journal = AttemptJournal(job.tube, is_dead_letter)
         self._turns = turns = Turns(journal) if branches is None else LoopTurns(journal, branches)
-        self._store = Store(job, journal, turns.now)
+        self._store = JournalStore(job, journal, turns.now)
         self._steps = StepRunner(journal, self._store, turns, may_retry)
         self._store.reservation.read_signals = journal.read_signals
         self.is_async = turns.is_async
@@ -92,6 +92,8 @@ class Workflow:
         self._has_halted = False
         self._pause: Callable[[], Snooze] | None = None
         self._loads: set[asyncio.Task[None]] = set()
+        if self._store.attempt is not None:
+            self._store.attempt.is_waiting = self._is_waiting
         if self.is_async:
             self._store.reservation.on_signal = partial(
                 self._signal_sent, asyncio.get_running_loop()
@@ -101,10 +103,10 @@ class Workflow:
     def is_cancelled(self) -> bool:
         return self._journal.is_cancelled
 
-    @property
-    def is_waiting(self) -> bool:
-        """Whether the function is being unwound for a wait."""
-        return self._turns.halted is not None and self._journal.error is None
+    def _is_waiting(self) -> bool:
+        halted, error = self._turns.halted, self._journal.error
+        errors = [error[1]] if error else [each.error for each in halted or ()]
+        return halted is not None and all(isinstance(each, Snooze | None) for each in errors)
 
     async def start(self) -> None:
         """Read the checkpoints, and record a cancellation, before the function is called."""
@@ -224,7 +226,7 @@ class Workflow:
                 return decode(body)
             except ValueError as error:
                 text = str(error)[:MAX_ERROR_LENGTH]
-                failure = journal.unsaved[key] = msgspec.json.encode(Failure(text))
+                failure = journal.unsaved[key] = msgspec.json.encode(StoredFailure(text))
         number = names.parse(wait.key).use
         raise InvalidSignal(decode_failure(failure).error, self._store.job.id, name, number)
 
@@ -298,7 +300,7 @@ class Workflow:
             elif end.outcome == "done":
                 join.state, join.value = State.SEEN, end
             else:
-                join.state, join.value = State.FAILED, Failure(end.error, end.outcome)
+                join.state, join.value = State.FAILED, StoredFailure(end.error, end.outcome)
 
         body = await self._perform(join, work)
         if join.key == result:

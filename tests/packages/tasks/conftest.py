@@ -11,6 +11,7 @@ from raftd.tasks import App
 from raftd.testing.local_cluster import LocalCluster
 from tests.packages.client.conftest import spans as spans
 from tests.packages.client.harness import url
+from tests.packages.tasks.effects import Effects
 
 _numbers = count()
 
@@ -26,6 +27,11 @@ def cluster(tmp_path_factory):
 @pytest.fixture
 def queue(cluster):
     return Client.shared(url(cluster))
+
+
+@pytest.fixture
+def effects():
+    return Effects()
 
 
 @pytest.fixture

@@ -76,7 +76,7 @@ class MemoryCluster:
         self._checkpoints = {}
         #: The outcome of each child, or None until its end.
         self._children = {}
-        self._is_cancelled = self._has_waited = False
+        self._is_cancelled = False
         self._changed = asyncio.Event()
         self._job = self._task = None
         self._reply_s = 0.0
@@ -117,9 +117,9 @@ class MemoryCluster:
                 self._task.cancel()
         return job.has_crashed or job is not self._job
 
-    async def pass_point(self, job):
+    def pass_point(self, job):
         if self._has_crashed(job):
-            await asyncio.Future()
+            raise asyncio.CancelledError
 
     def send(self, job, request):
         """Apply a request now, and reply a little later. The replies keep their order."""

@@ -31,8 +31,8 @@ from raftd.tasks import (
     step,
     step_sync,
 )
-from raftd.testing import run_tasks
 from raftd.testing.local_cluster import wait_for
+from tests.packages.tasks.effects import run
 
 if TYPE_CHECKING:
     from decimal import Decimal
@@ -54,37 +54,6 @@ class Receipt:
 
 
 approval = Signal("approval", Approval)
-
-
-class Effects(list):
-    """The names of the steps that have run. Each fails as often as `failures` says."""
-
-    def __init__(self):
-        self.failures = {}
-
-    def run(self, name) -> str:
-        self.append(name)
-        if self.count(name) <= self.failures.get(name, 0):
-            raise ConnectionError(f"{name} is down")
-        return name.upper()
-
-    async def run_slowly(self, name, seconds=0.05) -> str:
-        await asyncio.sleep(seconds)
-        return self.run(name)
-
-    def step(self, name):
-        return step(name, self.run, name)
-
-
-@pytest.fixture
-def effects():
-    return Effects()
-
-
-def run(app, times=1, **options):
-    """Run each job up to `times` times, and return the outcomes."""
-    options |= {"raise_errors": False, "skip_backoff": True}
-    return [each.outcome for _ in range(times) for each in run_tasks(app.url, app, **options)]
 
 
 def declare_order(app, effects, is_async):
@@ -465,17 +434,16 @@ def test_snooze_in_the_last_attempt_of_a_step_is_no_failure(app):
     assert run(app) == ["snoozed"]
 
 
-def test_time_limit_of_the_last_attempt_is_not_handled(app, effects):
-    @app.task(max_attempts=1, time_limit_s=0.05)
-    async def hang() -> None:
+def test_time_limit_of_the_last_attempt_is_a_failure_of_its_step(app, effects):
+    @app.task(max_attempts=1, time_limit_s=0.5)
+    async def hang() -> str:
         try:
             await step("hang", asyncio.sleep, 60)
-        except BaseException:
-            await effects.step("refund")
+        except StepFailed as failure:
+            return failure.kind + await effects.step("refund")
 
     job = hang.put_sync()
-    run(app)
-    assert (job.status_sync().state, effects) == ("dead", [])
+    assert (run(app, 2), job.result_sync(0)) == (["failed", "done"], "TimeoutErrorREFUND")
 
 
 @pytest.mark.parametrize("cause", ["cancellation", "time limit"])
@@ -496,7 +464,7 @@ def test_no_step_starts_after_the_end_of_the_attempt(app, queue, effects, cause,
 
     job, effects.failures["charge"] = pay.put_sync(), fails
     run(app)
-    state = "cancelled" if cause == "cancellation" else "dead"
+    state = "cancelled" if cause == "cancellation" else "waiting"  # for the step's failure
     assert (job.status_sync().state, effects) == (state, ["charge"])
 
 
@@ -573,7 +541,7 @@ def test_wait_lets_concurrent_steps_finish_and_names_identify_them(app, effects,
 
 
 @concurrently
-def test_exception_lets_concurrent_steps_finish_but_none_start(app, effects, together, caplog):
+def test_step_that_will_be_retried_blocks_only_its_branch(app, effects, together):
     async def branch():
         await step("slow", effects.run_slowly, "slow")
         await effects.step("next")
@@ -583,9 +551,9 @@ def test_exception_lets_concurrent_steps_finish_but_none_start(app, effects, tog
         await together(branch(), step("bad", effects.run_slowly, "bad", 0))
 
     job, effects.failures["bad"] = fan.put_sync(), 1
-    assert (run(app), effects) == (["failed"], ["bad", "slow"])
+    assert (run(app), effects) == (["failed"], ["bad", "slow", "next"])
     assert job.status_sync().error == 'step "bad": ConnectionError: bad is down'
-    assert (run(app), effects.count("slow"), "has caught" in caplog.text) == (["done"], 1, False)
+    assert (run(app), effects[3:]) == (["done"], ["bad"])
 
 
 @concurrently
@@ -716,7 +684,7 @@ def test_thread_with_the_context_of_the_task_stores_its_steps(app, effects):
 
 
 @pytest.mark.parametrize("goes_on", [True, False])
-def test_caught_exception_that_is_not_final_still_fails_the_attempt(app, effects, goes_on, caplog):
+def test_exception_that_is_not_final_cannot_be_caught(app, effects, goes_on):
     @app.task
     async def careless() -> None:
         with suppress(Exception):
@@ -727,7 +695,6 @@ def test_caught_exception_that_is_not_final_still_fails_the_attempt(app, effects
     effects.failures["charge"] = 1
     careless.put_sync()
     assert (run(app), effects) == (["failed"], ["charge"])
-    assert "has caught an exception of step 'charge' (ConnectionError" in caplog.text
 
 
 @pytest.mark.parametrize("is_async", [True, False])
@@ -750,7 +717,7 @@ def test_exception_after_which_a_step_has_cleaned_up_is_not_retried(app, effects
     job = app.task(deploy_async if is_async else deploy_sync).put_sync()
     assert (run(app, 2), effects) == (["dead-lettered"], ["check", "delete"])
     assert job.status_sync().error == "ConnectionError: check is down"
-    assert "final, because step 'delete' has run for it" in caplog.text
+    assert "final, because a step has run for it" in caplog.text
 
 
 def test_step_in_finally_runs_neither_at_a_wait_nor_before_a_retry(app, effects):
@@ -853,7 +820,7 @@ def test_first_of_the_polls_and_waits_wakes_the_job(app, queue):
     wait_for(lambda: queue.peek(jobs[2].id).state == "ready")
 
 
-def test_branch_that_a_wait_has_cut_off_is_reported(app, effects, caplog):
+def test_wait_does_not_cut_off_a_branch_with_an_ordinary_await(app, effects):
     async def ask() -> None:
         await asyncio.sleep(0.05)
         await effects.step("ask")
@@ -862,13 +829,8 @@ def test_branch_that_a_wait_has_cut_off_is_reported(app, effects, caplog):
     async def order() -> None:
         await asyncio.gather(approval.wait(), ask())
 
-    @app.task
-    async def idle() -> None:  # keeps the event loop running
-        await asyncio.sleep(0.5)
-
-    order.put_sync(), idle.put_sync()
-    assert (run(app), effects) == (["suspended", "done"], [])
-    assert "'ask' cannot start until the job's wait has ended" in caplog.text
+    order.put_sync()
+    assert (run(app), effects) == (["suspended"], ["ask"])
 
 
 def test_caught_wait_still_suspends_the_job(app, effects):
@@ -880,18 +842,6 @@ def test_caught_wait_still_suspends_the_job(app, effects):
 
     careless.put_sync()
     assert (run(app), effects) == (["suspended"], [])
-
-
-def test_cancelled_step_ends_the_attempt(app, effects):
-    @app.task
-    async def impatient() -> None:
-        with suppress(TimeoutError):
-            await asyncio.wait_for(step("slow", asyncio.sleep, 60), 0.01)
-        await effects.step("ship")
-
-    job = impatient.put_sync()
-    assert (run(app), effects) == (["failed"], [])
-    assert "put a timeout inside the step" in job.status_sync().error
 
 
 def test_random_name_is_reported_and_does_not_retry_forever(app, effects, caplog):
@@ -908,9 +858,31 @@ def test_random_name_is_reported_and_does_not_retry_forever(app, effects, caplog
     assert "has stored 'a0', but this attempt did not reach it; names must be" in caplog.text
 
 
-async def repeat_name(task):
-    for _ in range(2):
+async def share_name(task):
+    async def ask():
         await step("ask", str)
+
+    await asyncio.gather(ask(), ask())
+
+
+async def wait_twice(task):
+    for _ in range(2):
+        await approval.wait(timeout=0)
+
+
+async def limit_wait(task):
+    async with asyncio.timeout(3600):
+        await approval.wait()
+
+
+async def put_and_wait(task):
+    await task.using(delay=DAY, key="once").put()
+    await sleep("nap", DAY)
+
+
+async def send_and_wait(task):
+    await Signal("inbox", int, repeats=True).send(task.job(current_job().id), 1)
+    await sleep("nap", DAY)
 
 
 async def put_in_step(task):
@@ -921,7 +893,15 @@ def unknown_type() -> Decimal: ...
 
 
 MISTAKES = {
-    "the name 'ask' is used twice": repeat_name,
+    "the name 'ask' is used in two concurrent branches": share_name,
+    "the job has already waited for the signal 'approval'": wait_twice,
+    "an asyncio timeout limits the wait for 'approval'": limit_wait,
+    "an asyncio timeout limits the wait for 'nap'": lambda _: asyncio.wait_for(sleep("nap", 9), 5),
+    "an asyncio timeout has cancelled 'slow'": lambda _: asyncio.wait_for(
+        step("slow", asyncio.sleep, 60), 0.01
+    ),
+    "wrong is outside of steps, so it would be repeated after the wait": put_and_wait,
+    "the send to the mailbox 'inbox' is outside of steps": send_and_wait,
     "step \"outer\": wait('approval') is inside a step": lambda _: step("outer", approval.wait),
     "sleep('nap') is inside a step": lambda _: step("outer", sleep, "nap", 1),
     "spawn('child') is inside a step": lambda task: step("outer", task.spawn, "child"),
@@ -953,9 +933,34 @@ def test_mistake_makes_the_job_dead_with_its_cause_and_cannot_be_handled(app, ef
     assert message in job.status_sync().error
 
 
+def test_step_in_a_thread_without_the_context_is_a_mistake(app, effects):
+    @app.task
+    def fan() -> None:
+        with ThreadPoolExecutor() as pool:
+            pool.submit(step_sync, "charge", effects.run, "charge").result()
+
+    job = fan.put_sync()
+    assert (run(app), effects) == (["dead-lettered"], [])
+    assert "is in a thread without the context of its task" in job.status_sync().error
+
+
+def test_dead_letter_task_cannot_use_a_name_of_the_dead_job(app, effects):
+    undo = app.task(name="undo")(lambda: step_sync("mail", effects.run, "apology"))
+
+    @app.task(dead_letter=undo)
+    def pay() -> None:
+        step_sync("mail", effects.run, "receipt")
+        raise DeadLetter("sold out")
+
+    job = pay.put_sync()
+    run(app, 2)
+    assert effects == ["receipt"]
+    assert "'mail' was used by the task that has died" in undo.job(job.id).status_sync().error
+
+
 def test_missing_await_fails_the_attempt(app):
     @app.task
-    def nap() -> None:
+    async def nap() -> None:
         sleep("nap", 1)
 
     job = nap.put_sync()

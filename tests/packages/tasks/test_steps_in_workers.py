@@ -150,5 +150,6 @@ def test_task_that_gives_up_stores_no_step_and_puts_no_job(tmp_path, start, time
         process.send_signal(signal.SIGTERM)
         process.wait(20)
         state = "buried" if time_limit else "ready"
-        assert [(job.state, job.checkpoints) for job in map(queue.peek, ids)] == [(state, 0)] * 2
+        assert [queue.peek(id).state for id in ids] == [state] * 2
+        assert "step:export" not in [each.name for each in queue.checkpoints(ids[0])]
         assert queue.put("shop.probe", "") == ids[-1] + 1

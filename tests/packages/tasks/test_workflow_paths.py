@@ -1,6 +1,7 @@
 """Random workflows take one path, wherever their worker crashes. See `workflow_programs.py`.
 
-`RAFTD_WORKFLOW_SEEDS` sets the number of programs in the extended test.
+The time grows with the square of a program's size, so a large one is interrupted at a sample of its
+points. `RAFTD_WORKFLOW_SEEDS` sets the number of programs in the extended test, and omits no point.
 """
 
 from __future__ import annotations
@@ -19,6 +20,10 @@ from raftd.tasks import App, Cancelled, Signal, StepFailed, TaskFailed, current_
 from raftd.tasks.workflows import journal
 from tests.packages.tasks.memory_cluster import MemoryCluster, run_in_virtual_time
 from tests.packages.tasks.workflow_programs import generate
+
+SEEDS = int(os.environ.get("RAFTD_WORKFLOW_SEEDS", "0"))
+#: The number of points up to which a program is interrupted at each.
+MAX_POINTS = 70
 
 inbox = Signal("inbox", str, repeats=True)
 
@@ -68,7 +73,7 @@ class Attempt:
 
     async def act(self, statement, call) -> str:
         run = self.run
-        await run.cluster.pass_point(current_job())
+        run.cluster.pass_point(current_job())
         run.runs[call] += 1
         run.snapshots.append(self.trace.copy())
         if f'"{call}"'.encode() in run.cluster.list_results():
@@ -169,7 +174,7 @@ def check(program, crashes):
 def check_every_point(seed):
     program = generate(seed)
     points = check(program, ())
-    for point in range(points):
+    for point in range(0, points, 1 if SEEDS or points <= MAX_POINTS else points // 10):
         check(program, (point,))
     check(program, range(0, 3 * points, 7))
 
@@ -188,7 +193,7 @@ def test_workflow_takes_one_path(seed):
 @pytest.mark.extended
 @pytest.mark.parametrize("part", range(4))
 def test_many_workflows_take_one_path(part):
-    for seed in range(8 + part, int(os.environ.get("RAFTD_WORKFLOW_SEEDS", "80")), 4):
+    for seed in range(8 + part, SEEDS or 80, 4):
         check_every_point(seed)
 
 

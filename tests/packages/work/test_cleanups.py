@@ -27,8 +27,9 @@ def test_stopping_worker_leaves_the_cleanup_to_another(queue, cancelled):
 
 
 def test_prefetched_cleanup_outlasts_its_subscription(queue, cancelled):
-    with queue.jobs("orders"):
-        wait_for(lambda: queue.peek(cancelled).state == "reserved")
+    jobs = queue.jobs("orders")
+    wait_for(lambda: queue.peek(cancelled).state == "reserved")
+    jobs.stop()
     job = queue.reserve("orders", timeout=30)
     assert job.cancelled
     job.release()  # as a handler without steps does

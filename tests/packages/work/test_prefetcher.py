@@ -63,7 +63,7 @@ def test_prefetching_resumes_when_the_slow_job_has_ended():
     slow = worker.core.take(worker.subscription, worker.now_s)
     assert [worker.adjust(0.2, 0) for _ in range(2)] == [0, 0]
     *_, cancel, release, _ = worker.sent()
-    assert release.what == o.Release([(2, 2)])
+    assert release.what == o.Release([(2, 2)], is_unfinished=True)
     worker.reply(cancel.id, r.Jobs([]))
     assert worker.adjust(0.2, 100) == 1
     worker.core.finish(slow, o.Delete([slow.key]), worker.now_s, 10, worker.results.append)

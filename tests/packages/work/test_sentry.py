@@ -66,6 +66,7 @@ from raftd.tasks import App, sleep_sync, step_sync
 app = App("orders")
 
 @app.task(max_attempts=1)
+@sentry_sdk.monitor("split")
 def split(parts: int) -> None:
     step_sync("divide", lambda: 1 / parts)
     sleep_sync("nap", 600)
@@ -139,6 +140,8 @@ def test_failed_step_is_reported_with_its_own_exception_and_a_wait_is_not(sentry
     failing, _ = (queue.put("orders.split", json={"parts": parts}) for parts in (0, 1))
     assert workers.wait(workers.start_app("orders:app", "--burst"))[0] == 0
     assert list(map(summarize, sentry.read())) == [(failing, 1, "ZeroDivisionError")]
+    statuses = sorted(each["status"] for each in sentry.read(["check_in"]))
+    assert statuses == ["error", "in_progress", "in_progress", "ok"]
 
 
 @pytest.mark.extended
