@@ -304,6 +304,10 @@ def _withhold(command: list[Any], reply: list[Any], tokens: list[int]) -> list[A
     return [NOT_FOUND if command[0] == RESERVE_JOB else TIMED_OUT]
 
 
+#: The release of unchanged jobs, without its list of jobs. It does not end a cleanup.
+_HAND_BACK = sessions.RELEASE, 0, None, False, None, True
+
+
 class _HandBackCheck:
     """Check that a client releases its prefetched jobs before it receives others (I57).
 
@@ -355,7 +359,7 @@ class _HandBackCheck:
             owed.update(job for job in self._pushed[session, args[0]] if job[1] not in exempt)
         elif tag in (sessions.RELEASE, sessions.FAIL, sessions.BURY, sessions.DEAD_LETTER):
             jobs = owed.intersection(map(tuple, args[0]))
-            if jobs and (tag, *args[1:]) != (sessions.RELEASE, 0, None, False, None)[: len(args)]:
+            if jobs and (tag, *args[1:]) != _HAND_BACK[: len(args)]:
                 self._problems.append(f"I57: jobs are handed back with operation {[tag, *args]}")
             owed -= jobs
 
