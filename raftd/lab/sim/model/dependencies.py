@@ -118,9 +118,12 @@ def job_ended(model: Model, job: Job, outcome: str) -> None:
         job["former parent"] = id
     if (parent := model.parents.get(id)) is not None:
         parent["outcomes"].append(outcome)
-        is_awaited = job["id"] in model.jobs.get(id, {}).get("awaited children", ())
-        if parent["due"] is None and (is_awaited or not find_pending(model, id)):
+        if parent["due"] is None and not find_pending(model, id):
             parent["due"] = model.now_ms
+    id = id or job["former parent"]
+    is_awaited = job["id"] in model.jobs.get(id, {}).get("awaited children", ())
+    if is_awaited and model.parents[id]["due"] is None:
+        model.parents[id]["due"] = model.now_ms
 
 
 def job_removed(model: Model, job: Job, outcome: str) -> None:

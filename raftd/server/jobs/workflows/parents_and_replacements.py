@@ -189,6 +189,8 @@ def job_ended(queue: Queue, job: Job, outcome: JobOutcome) -> None:
         workflows.return_place(job.id, queue.now_ms)
     parent_id = workflows.parent_ids.get(job.id)
     if parent_id is None:
+        if workflows.races.count and (former_id := workflows.former_parent_ids.get(job.id)):
+            _wake_if_awaited(queue, former_id, job)
         return
     workflows.parent_ids.discard(job.id)
     if outcome == "dead" and queue.rules.children_outlive_parents:
@@ -196,9 +198,16 @@ def job_ended(queue: Queue, job: Job, outcome: JobOutcome) -> None:
     parent = workflows.parents.get(parent_id)
     if parent is not None:
         parent.outcomes[outcome] = parent.outcomes.get(outcome, 0) + 1
-        race = workflows.races.get(parent_id)
-        if parent.timer_ms is None and (not parent.pending or (race and job.id in race.child_ids)):
+        if parent.timer_ms is None and not parent.pending:
             set_timer(queue, parent_id, queue.now_ms)
+        elif workflows.races.count:
+            _wake_if_awaited(queue, parent_id, job)
+
+
+def _wake_if_awaited(queue: Queue, parent_id: int, child: Job) -> None:
+    parent, race = queue.workflows.parents.get(parent_id), queue.workflows.races.get(parent_id)
+    if parent is not None and parent.timer_ms is None and race and child.id in race.child_ids:
+        set_timer(queue, parent_id, queue.now_ms)
 
 
 def job_removed(queue: Queue, job: Job, outcome: JobOutcome) -> None:

@@ -26,13 +26,20 @@ def suspend(queue: Queue, job: Job, until: Wakeup) -> bool:
     must_wait = (
         len(journal.checkpoints) <= until.seen
         and (has_pending or not until.children)
-        and all(workflows.parent_ids.get(id) == job.id for id in until.child_ids)
+        and all(_is_unfinished_child(queue, job, id) for id in until.child_ids)
     )
     workflows.races.discard(job.id)
     child_ids = tuple(dict.fromkeys(until.child_ids)) if must_wait else ()
     if until.others or child_ids:
         workflows.races[job.id] = Race(until.others, child_ids)
     return must_wait
+
+
+def _is_unfinished_child(queue: Queue, parent: Job, id: int) -> bool:
+    """Return whether `id` is a pending child, or one that has been revived after its death."""
+    if queue.workflows.former_parent_ids.get(id) == parent.id:
+        return not queue.policy_record(queue.jobs[id]).dead_reason
+    return queue.workflows.parent_ids.get(id) == parent.id
 
 
 def signal_stored(queue: Queue, job: Job) -> None:

@@ -228,7 +228,12 @@ def suspend(
     """Begin the wait of a job that is being released. Return whether it has a delay."""
     policies.update_ttl_after_failure(model, job)
     pending = {child["id"] for child in dependencies.find_pending(model, job["id"])}
-    have_children_ended = (children and not pending) or not pending.issuperset(child_ids)
+    revived = {
+        id
+        for id, child in model.jobs.items()
+        if child["former parent"] == job["id"] and not child["dead_reason"]
+    }
+    have_children_ended = (children and not pending) or not set(child_ids) <= pending | revived
     must_wait = len(job["checkpoints"]) <= seen and not have_children_ended
     job |= {"awaits": name, "suspended": True, "other awaits": list(others)}
     job["awaited children"] = set(child_ids) if must_wait else set()

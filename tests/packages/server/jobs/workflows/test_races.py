@@ -48,6 +48,21 @@ def test_job_wakes_only_with_the_child_that_it_awaits(end):
     assert queue.ids() == [id]
 
 
+def test_job_can_await_a_child_that_was_revived():
+    queue = Journals(packs=Policy(max_attempts=1))
+    id = queue.add("reserved")
+    child, _ = (queue.spawn(id, name).child for name in "ab")
+    queue.ids("packs")
+    queue.change(o.DeadLetter, child)
+    queue.request(o.KickJobs([child]))
+    until = o.Wakeup("result:a", 2, child_ids=(child,))
+    queue.change(o.Release, id, delay_ms=HOUR_MS, until=until)
+    assert (queue.ids(), queue.ids("packs")) == ([], [child])
+    queue.restarted()
+    queue.finish(child)
+    assert queue.ids() == [id]
+
+
 def test_failed_try_is_recorded_but_not_counted_and_a_kick_ends_its_backoff():
     queue = Journals(mail=Policy(max_attempts=1, backoff_ms=(5,)))
     id = queue.add("reserved")
