@@ -115,7 +115,8 @@ class Job(JobHandle["Client"]):
         reservation.needs_successors, reservation.lacks_room = bool(put), False
         if put and (puts := workflows.to_puts(put)):
             return self._delete_and_put(puts, stored, wait)
-        delete = o.Delete(self._jobs, stored, None, reservation.unsent, reservation.read_signals)
+        read = reservation.find_read_signals()
+        delete = o.Delete(self._jobs, stored, None, reservation.unsent, read)
         call: Call[list[int] | None] = job_calls.change_reserved(reservation, delete, wait)
         return self._call(call)
 

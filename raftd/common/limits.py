@@ -261,6 +261,8 @@ MAX_CHILDREN_SCANNED = 1_000
 MAX_JOURNAL_BYTES = 16 << 20
 #: Maximum length of the name of a step, a wait or a child, in characters.
 MAX_STEP_NAME_LENGTH = 200
+#: Maximum encoded size of the counts of read signals in a delete, in bytes.
+MAX_READ_SIGNALS_BYTES = 512 << 10
 #: Maximum number of further waits that a suspended job shows, and of children that can wake it.
 MAX_OTHER_WAITS = 20
 MAX_AWAITED_CHILDREN = 1_000

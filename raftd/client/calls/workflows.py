@@ -109,7 +109,8 @@ def delete_and_put(
     """Delete a reserved job and put its successors. Return their ids, or None without `wait`."""
     if not job[1]:
         raise Refused("put requires the token of a reserved job")
-    unsent, read = (reservation.unsent, reservation.read_signals) if reservation else ("", None)
+    unsent = reservation.unsent if reservation else ""
+    read = reservation.find_read_signals(puts) if reservation else None
     operation = operations.DeleteAndPut(job, puts, result, unsent, read)
 
     def convert(reply: r.InsertedMany | r.UnchangedJobs) -> list[int] | None:

@@ -21,10 +21,11 @@ from raftd.client.errors import (
     OverQuota,
     Refused,
     TimedOut,
+    TooLarge,
     Unreachable,
 )
 from raftd.common.errors import RaftdError
-from raftd.common.limits import MAX_JOBS_PER_OPERATION
+from raftd.common.limits import MAX_JOBS_PER_OPERATION, MAX_READ_SIGNALS_BYTES
 from raftd.protocol.schema import operations
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.checkpoint_names import to_step_error
@@ -186,6 +187,23 @@ class Reservation(msgspec.Struct, eq=False):
         if type(operation) is operations.Release and self.is_cleaning_up:
             return replace(operation, is_unfinished=True)
         return operation
+
+    def find_read_signals(
+        self, puts: Sequence[operations.Put] = ()
+    ) -> operations.ReadSignals | None:
+        """Return `read_signals` for a delete with the successors `puts`. Raises TooLarge.
+
+        Counts that do not fit are omitted, unless a successor could then lose unread signals.
+        """
+        read = self.read_signals
+        if not read or operations.measure_read_signals(read) <= MAX_READ_SIGNALS_BYTES:
+            return read
+        if any(put.unique for put in puts):
+            raise TooLarge(
+                f"the job has read {len(read):,} differently named signals, which are too many to "
+                "continue in a successor; use one mailbox for a series of values"
+            )
+        return None
 
     def report_signal(self) -> None:
         if self.on_signal is not None:

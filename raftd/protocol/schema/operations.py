@@ -271,6 +271,11 @@ UnsentResult = Literal["", "too-large", "unconvertible"]
 ReadSignals = dict[str, int]
 
 
+def measure_read_signals(read: ReadSignals) -> int:
+    """Return an upper bound on the encoded size of `read`, in bytes."""
+    return sum(len(name.encode(errors="replace")) + 8 for name in read)
+
+
 class Delete(_Operation, frozen=True, tag=6):
     """Delete jobs. `result` is stored unless the tube's policy discards results.
 

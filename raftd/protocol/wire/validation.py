@@ -37,6 +37,7 @@ from raftd.common.limits import (
     MAX_LINK_KEYS,
     MAX_OTHER_WAITS,
     MAX_PROGRESS_LENGTH,
+    MAX_READ_SIGNALS_BYTES,
     MAX_REPLAY_JOBS,
     MAX_SCHEDULE_NAME_LENGTH,
     MAX_SEARCH_LENGTH,
@@ -75,7 +76,7 @@ _FINGERPRINT_BYTES = 64
 _MAX_CRON_CHARACTERS = 200
 _MIN_EVERY_MS = 100
 #: More signals than the checkpoints of a job can hold.
-_MAX_READ_SIGNALS = MAX_JOURNAL_BYTES >> 8
+_MAX_SIGNALS = MAX_JOURNAL_BYTES >> 8
 _WRITTEN_BY_CLUSTER = checkpoint_names.DEATH[:-1], checkpoint_names.KICK[:-1]
 
 _USER = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{MAX_USER_NAME_LENGTH - 1}}}")
@@ -219,8 +220,8 @@ def _check_checkpoint_name(name: str, checkpoint: str) -> str:
 
 
 def _check_read_signals(name: str, counts: operations.ReadSignals) -> str:
-    if len(counts) > _MAX_READ_SIGNALS:
-        return f"{name}: must have at most {_MAX_READ_SIGNALS:,} items"
+    if operations.measure_read_signals(counts) > MAX_READ_SIGNALS_BYTES:
+        return f"{name}: must have at most {MAX_READ_SIGNALS_BYTES:,} bytes"
     problems = (_check_step_name(name, k) or _check_range(name, n, _U32) for k, n in counts.items())
     return next(filter(None, problems), "")
 
@@ -452,7 +453,7 @@ _SPECIAL_CHECKS: dict[tuple[type, str], _Check] = {
     (operations.Checkpoint, "name"): _check_checkpoint_name,
     (operations.Wakeup, "name"): _check_checkpoint_name,
     (operations.Signal, "name"): _check_step_name,
-    (operations.Signal, "replaces"): _up_to(_MAX_READ_SIGNALS),
+    (operations.Signal, "replaces"): _up_to(_MAX_SIGNALS),
     (operations.Reserve, "count"): partial(_check_count, maximum=MAX_JOBS_PER_RESERVE),
     (operations.Kick, "count"): partial(_check_count, maximum=MAX_KICKED_JOBS),
     (operations.Selection, "error"): _max_length(MAX_SEARCH_LENGTH),

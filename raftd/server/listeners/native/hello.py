@@ -25,6 +25,7 @@ from raftd.common.limits import (
     HELLO_TIMEOUT_S,
     MAX_HELLO_FRAME_BYTES,
     MAX_PUT_BYTES,
+    MAX_READ_SIGNALS_BYTES,
     PASSWORD_TIMEOUT_S,
     SESSION_TOKEN_BYTES,
     UNTRUSTED_TEXT_CHARACTERS,
@@ -210,9 +211,9 @@ class HelloProtocol(ClientConnection):
         cancel_if_active(self._hello_timeout)
         # The largest requests are puts. Accept frames of about twice that size, so that the client
         # receives an error message for a job that is too large.
-        self._decoder.raise_size_limit(
-            2 * max(self.node.max_job_size, MAX_PUT_BYTES) + MAX_HELLO_FRAME_BYTES
-        )
+        put_bytes = max(self.node.max_job_size, MAX_PUT_BYTES)
+        other_bytes = MAX_READ_SIGNALS_BYTES + MAX_HELLO_FRAME_BYTES
+        self._decoder.raise_size_limit(2 * put_bytes + other_bytes)
         self.send(w.encode_hello(replace(reply, override=self._find_override())))
         self.set_paused(False)
 

@@ -98,7 +98,7 @@ def size_of(command: Command) -> int:
     )
     if type(operation) is operations.Put:
         return _COMMAND_BYTES * (1 + len(operation.jobs)) + count_put_bytes(operation)
-    if type(operation) is operations.Delete and not operation.reports:
+    if type(operation) is operations.Delete and not (operation.reports or operation.read_signals):
         return _COMMAND_BYTES + _JOB_REFERENCE_BYTES * len(operation.jobs) + len(operation.result)
     if type(operation) is PutMany:
         body_bytes = operations.total_body_bytes(operation.jobs)
