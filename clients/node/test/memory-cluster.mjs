@@ -2,6 +2,7 @@
 
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { Attempt } from "../dist/attempt.js";
+import { Refused } from "../dist/errors.js";
 import { encodePolicy } from "../dist/policies.js";
 
 const [DELETE, RELEASE, FAIL, DEAD_LETTER, POLICY] = [6, 7, 8, 23, 27];
@@ -61,8 +62,8 @@ export class MemoryCluster {
   #delay;
 
   /** The worker crashes at the point `crashAt`. A message takes `latencyMs`. */
-  constructor(handler, { crashAt = -1, latencyMs = 1, delivery = {} } = {}) {
-    Object.assign(this, { handler, crashAt, latencyMs, delivery });
+  constructor(handler, { crashAt = -1, latencyMs = 1, delivery = {}, storesTries = true } = {}) {
+    Object.assign(this, { handler, crashAt, latencyMs, delivery, storesTries });
   }
 
   async run(events, isDone = () => this.outcome) {
@@ -100,7 +101,10 @@ export class MemoryCluster {
       this.#timers.after(this.latencyMs, () => this.survives(reservation) && call());
     const send = (request, done) =>
       later(() => {
-        const reply = request.parse(this.#apply(request.fields()));
+        const fields = request.fields();
+        const isTry = fields[0] === CHECKPOINT && /^(start|error)/.test(fields[2]);
+        const isRefused = isTry && !this.storesTries;
+        const reply = isRefused ? new Refused("too old") : request.parse(this.#apply(fields));
         later(() => done(reply));
       });
     const report = (_, change) => later(() => this.#end(change.fields(), reservation));

@@ -1,6 +1,9 @@
-/** Generated workflows. `RAFTD_PROGRAMS="FIRST COUNT"` selects others. */
+/** Workflows in simulated time. `RAFTD_PROGRAMS="FIRST COUNT"` selects other generated ones. */
 
+import assert from "node:assert/strict";
 import { test } from "node:test";
+import { DeadLetter } from "raftd";
+import { MemoryCluster } from "./memory-cluster.mjs";
 import { checkProgram, generate } from "./programs.mjs";
 
 test("a workflow takes one path, wherever its worker crashes", async (t) => {
@@ -8,4 +11,17 @@ test("a workflow takes one path, wherever its worker crashes", async (t) => {
   let runs = 0;
   for (const program of programs) runs += await checkProgram(program);
   t.diagnostic(`${programs.length} programs, ${runs} runs`);
+});
+
+test("concurrent steps fail for good in a cluster that cannot store their tries", async () => {
+  for (const error of [new DeadLetter("declined"), new Error("down")]) {
+    const handler = async (job) => {
+      const charge = job.step("charge", () => Promise.reject(error));
+      await Promise.race([charge, job.waitFor("stop")]).catch(() => job.step("undo", () => 1));
+    };
+    const cluster = new MemoryCluster(handler, { storesTries: false });
+    await cluster.run([]);
+    const names = [...cluster.checkpoints.keys()];
+    assert.deepEqual([cluster.outcome, names], ["done", ["failure:charge", "step:undo"]]);
+  }
 });

@@ -2,7 +2,8 @@ import assert from "node:assert/strict";
 import fs from "node:fs";
 import { after, test } from "node:test";
 import * as otel from "@opentelemetry/sdk-trace-node";
-import { Cluster, python, until } from "./cluster.mjs";
+import { Snooze } from "raftd";
+import { Cluster, collect, python, until } from "./cluster.mjs";
 
 const cluster = await Cluster.start();
 after(() => cluster.stop());
@@ -110,6 +111,70 @@ run_tasks(app.url, app)`,
   assert.equal(await queue.sendSignal(Number(id), "pause"), true);
   const { json } = await queue.wait(Number(id));
   assert.deepEqual(json, { receipt: { payment: 7 }, error: "no address" });
+});
+
+test("Python and Node.js write the same checkpoints", async (t) => {
+  const queue = cluster.connect(t);
+  const output = await python(
+    `import sys
+from contextlib import suppress
+from raftd.client import Client, TimedOut
+from raftd.tasks import App, Signal, Snooze, StepFailed, TaskFailed, sleep, step
+from raftd.testing import run_tasks
+app = App("twin", url=sys.argv[1])
+class Error(Exception): ...
+errors = [Error("down"), Snooze(0), Error("down"), Error("down")]
+def ship() -> None:
+    raise errors.pop(0)
+@app.task(max_attempts=1)
+async def pack() -> None:
+    raise Error("sold out")
+@app.task
+async def label() -> None: ...
+@app.task
+async def order() -> None:
+    for _ in range(2):
+        await step.using(keep=True)("status", lambda: "new")
+        await Signal("inbox", int, repeats=True).wait(timeout=0)
+        await sleep("pause", 0)
+    with suppress(StepFailed):
+        await step.using(max_attempts=2, backoff=[0])("ship", ship)
+    with suppress(TaskFailed):
+        await (await pack.spawn("pack")).result()
+    with suppress(TimedOut):
+        await (await label.using(delay=3600).spawn("label")).wait(timeout=0)
+    await Signal("end", int).wait()
+print(id := order.put_sync().id)
+while Client.shared(app.url).peek(id).awaits != "signal:end":
+    run_tasks(app.url, app, raise_errors=False)`,
+    cluster.url,
+  );
+  const [down, ignore] = [new Error("down"), () => {}];
+  const errors = [down, new Snooze({ delayMs: 0 }), down, down];
+  const order = async (job) => {
+    for (const _ of [1, 2]) {
+      await job.step("status", () => "new", { keep: true });
+      await job.waitFor("inbox", { repeats: true, timeoutMs: 0 });
+      await job.sleep("pause", 0);
+    }
+    const ship = () => Promise.reject(errors.shift());
+    await job.step("ship", ship, { maxAttempts: 2, backoff: [0] }).catch(ignore);
+    await (await job.spawn("pack", "twin.pack", { json: {} })).result().catch(ignore);
+    const label = await job.spawn("label", "twin.label", { json: {}, delayMs: 3_600_000 });
+    await label.wait({ timeoutMs: 0 }).catch(ignore);
+    await job.waitFor("end");
+  };
+  queue.work("twin.order", order).on("failed", ignore);
+  queue.work("twin.pack", () => Promise.reject(new Error("sold out"))).on("failed", ignore);
+  const list = async (id) => {
+    await until(async () => (await queue.peek(id)).awaits === "signal:end");
+    const toValue = ({ name, text }) => text && !name.startsWith("child") && JSON.parse(text);
+    return (await collect(queue.checkpoints(id))).map((each) => [each.name, toValue(each)]);
+  };
+  const id = await queue.put("twin.order", { json: {} });
+  assert.deepEqual(await list(id), await list(Number(output)));
+  await queue.sendSignal(Number(output), "end");
+  assert.equal((await queue.wait(Number(output))).outcome, "done");
 });
 
 test("an idempotency key means the same put in Node.js, Python and HTTP", async (t) => {

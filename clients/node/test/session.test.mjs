@@ -85,7 +85,7 @@ test("the delay until runAt is computed when a put or a successor is sent", (t) 
   const now = t.mock.method(Date, "now", () => 0);
   const { submit, send } = attach();
   const at = (ms) => toPut("tube", { body: "x", runAt: new Date(ms) });
-  submit(protocol.removeAndPut(JOB, [at(6000)]));
+  submit(protocol.removeAndPut(JOB, [at(6000)], undefined, new Map()));
   for (const each of [at(7000), at(1000), toPut("tube", { body: "x", delayMs: 9 })]) {
     submit(protocol.put(each));
   }

@@ -295,7 +295,7 @@ test("a dead job continues at its failed step", async (t) => {
   const [, error] = await once(s.worker, "dead");
   assert.deepEqual([error.name, error.step, error.kind], ["StepFailed", "b", "Error"]);
   assert.equal(await s.end(), 'step "b": Error: b is down');
-  assert.match((await s.queue.peek(s.id)).stack, /^Error: b is down\n.*steps\.test\.mjs/);
+  assert.match((await s.queue.peek(s.id)).stack, /^Error: b is down\n.*scenario\.mjs/);
   await s.queue.replay(s.id);
   assert.deepEqual([await s.end(), s.effects.join("")], [["A", "B"], "abb"]);
 });

@@ -102,11 +102,15 @@ export class StepRunner {
       if (isOpen) await this.saveFailure(step, thrown); // it has lost a race
     } else if (!isAlone || failures) {
       await this.#countFailure(step, thrown);
-    } else if (verdict === "DeadLetter" || this.host.isLastAttempt) {
-      [step.thrown, step.failure] = [thrown, describeTry(thrown)];
     } else {
-      throw thrown;
+      this.#useJobAttempt(step, thrown);
     }
+  }
+
+  /** Count a failure as that of the job's attempt. Throws it, unless it is final. */
+  #useJobAttempt(step: Step, thrown: unknown): void {
+    if (verdictFor(thrown) !== "DeadLetter" && !this.host.isLastAttempt) throw thrown;
+    [step.thrown, step.failure] = [thrown, describeTry(thrown)];
   }
 
   async #countFailure(step: Step, thrown: unknown): Promise<void> {
@@ -117,8 +121,12 @@ export class StepRunner {
       const isChosen = kindOf(thrown) === "Retry";
       delayMs = isChosen ? (thrown as Retry).delayMs : findBackoffMs(retries, count, Math.random());
     }
-    // If the try cannot be counted, the error counts as that of the attempt.
-    await this.saveFailure(step, thrown, delayMs).catch(() => Promise.reject(thrown));
+    try {
+      await this.saveFailure(step, thrown, delayMs);
+    } catch (error) {
+      if (!(error instanceof DeadLetter)) throw thrown;
+      return this.#useJobAttempt(step, thrown); // the nodes are too old, or the journal is full
+    }
     if (delayMs !== undefined) this.host.tryFailed(step.name, thrown, count);
   }
 
