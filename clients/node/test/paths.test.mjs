@@ -25,3 +25,19 @@ test("concurrent steps fail for good in a cluster that cannot store their tries"
     assert.deepEqual([cluster.outcome, names], ["done", ["failure:charge", "step:undo"]]);
   }
 });
+
+test("a cancellation that cuts off a slow branch causes no warning about names", async () => {
+  let attempts = 0;
+  const handler = async (job) => {
+    const isFirst = !attempts++;
+    const mail = async () => {
+      if (!isFirst) await new Promise(() => {}); // a limiter that other jobs keep busy
+      await job.step("mail", () => 1);
+    };
+    const refund = () => job.cleanUp(() => job.step("refund", () => 1));
+    await Promise.all([mail(), job.waitFor("paid")]).catch(refund);
+  };
+  const cluster = new MemoryCluster(handler);
+  await cluster.run([[500, "cancel"]]);
+  assert.deepEqual([cluster.outcome, cluster.warnings], ["cancelled", []]);
+});

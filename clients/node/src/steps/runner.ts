@@ -377,7 +377,8 @@ export class Runner implements Performer {
   #end(): void {
     const conclusion = this.#conclude();
     const [unreached] = this.#journal.unreached.values();
-    if (unreached && this.#store.hasAdvanced) {
+    // A cancellation can end the handler before a slow branch has repeated its calls.
+    if (unreached && this.#store.hasAdvanced && !this.host.reservation.needsCleanup) {
       this.host.warn(
         `an earlier attempt has stored "${unreached.name}", but this attempt did not reach it; ` +
           "names must be the same in each attempt, so compute a random value or a time in a step, " +
