@@ -148,7 +148,7 @@ describe("moving from BullMQ", { concurrency: true }, () => {
     }
   }
 
-  test("only BullMQ blocks the key of a job that it keeps, or that has a ttl", async (t) => {
+  test("a key outlasts its job in BullMQ if the job is kept, and in raftd on request", async (t) => {
     const { tube, bull, work, queue } = open(t);
     const worker = work(async () => {});
     for (const options of [{ jobId: "kept" }, { deduplication: { id: "key", ttl: 600_000 } }]) {
@@ -161,6 +161,9 @@ describe("moving from BullMQ", { concurrency: true }, () => {
     const { id } = await queue.wait(await put());
     assert.equal(await queue.peek(id), undefined);
     assert.notEqual(await put(), id);
+    await queue.setPolicy(tube, { retainMs: 600_000 });
+    const putOnce = () => queue.put(tube, { json: 1, unique: { key: "once", until: "forgotten" } });
+    assert.equal((await queue.wait(await putOnce())).id, await putOnce());
   });
 
   test("wait returns the result, and does not reject after a failure", async (t) => {

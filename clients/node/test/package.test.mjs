@@ -71,7 +71,8 @@ test("the guide's examples compile strictly and run, in both module systems", as
     assert.equal(await worker.status, 0);
     assert.match(await complete(`history.${extension}`), /^done bob@example.com sent\n/);
     assert.equal(await complete(`report.${extension}`), "2 of 2 pages: 100 200\n");
-    assert.equal(await complete(`order.${extension}`), "charging order 7\nlabel for tea\n");
+    const charge = extension === "mjs" ? "charging order 7\n" : ""; // the second run has its key
+    assert.equal(await complete(`order.${extension}`), `${charge}label for tea\n`);
 
     // NestJS lets the running job finish, and then repeats the signal.
     const nest = start(`nest.${extension}`);

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from raftd.tasks import App, Signal, sleep_sync, step_sync
+from raftd.tasks import App, Signal, sleep, sleep_sync, step, step_sync
 from raftd.testing import run_tasks
 from tests.clusters.dashboard.conftest import get_origin
 from tests.clusters.dashboard.harness import PHONE, confirm, find_violations, press
@@ -54,4 +55,36 @@ def test_steps_are_drawn_and_their_waits_can_be_ended(cluster, queue, open_page,
     steps.get_by_text("received").wait_for()
     run(app)
     steps.get_by_role("row", name="ship step failed").wait_for()
+    assert find_violations(page) == []
+
+
+def test_concurrent_waits_and_a_remedy_are_shown(cluster, queue, open_page):
+    app = App("branches", url=url(cluster))
+    stock = []
+
+    @app.task
+    async def review() -> None:
+        await sleep("nap", 3600)
+
+    @app.task
+    async def order() -> None:
+        child = await review.spawn("review")
+        pack = step.using(backoff=[3600])("pack", lambda: stock.pop())
+        await asyncio.gather(child.wait(), pack, Signal("paid", int).wait())
+
+    id = order.put_sync().id
+    run(app)
+    page = open_page(get_origin(cluster, 2), f"#/job/{id}")
+    steps = page.get_by_role("region", name="Steps")
+    for row in f"review child #{id + 1} waiting", "pack try 2 waiting", "paid wait waiting":
+        steps.get_by_role("row", name=row).wait_for()
+    page.get_by_text("1 child has not ended.").wait_for()
+    stock.append("tea")
+    press(page, "Kick")
+    page.get_by_text(f"Kicked job {id}.").wait_for()
+    run(app)
+    steps.get_by_role("row", name="pack try 2 done").wait_for()
+    queue.send_signal(id, "paid", json="five")
+    run(app)
+    page.get_by_text(f"raftd signal {id} paid VALUE --replace && raftd replay {id}").wait_for()
     assert find_violations(page) == []

@@ -74,7 +74,10 @@ const getRows = (page) => page.jobs ?? page.results;
 
 function describeWait({ waits_for: reason, children }) {
   const { is_open: isOpen, pending, buried } = children;
-  if (reason !== "children") return "All children have ended.";
+  if (reason !== "children") {
+    if (!pending) return "All children have ended.";
+    return `${plural(pending, "child has", "children have")} not ended.`;
+  }
   const [unburied, other] = [pending - buried, buried ? "other " : ""];
   return [
     isOpen && "The parent is still open, and is removed unless it is closed in time.",

@@ -167,9 +167,13 @@ const WAITS = {
   predecessor: "the end of the reserved job that had its unique key",
 };
 
+const isFailedTry = (checkpoint) => checkpoint.startsWith("error");
+
 function actions(job) {
   if (!isAllowed("manage", job.tube)) return null;
-  const isKickable = (job.state === "delayed" && hasDeadline(job) && !job.awaits) ||
+  // A kick ends the backoff of a step, but no other wait.
+  const isBackoff = !job.awaits || [job.awaits, ...job.other_awaits].some(isFailedTry);
+  const isKickable = (job.state === "delayed" && hasDeadline(job) && isBackoff) ||
     (job.state === "buried" && !job.death);
   const kick = async () => {
     await call("POST", path("v1", "jobs", job.id, "kick"));
