@@ -50,7 +50,7 @@ nitpick_ignore_regex = [
 # Autodoc cannot show overloads that have a ParamSpec, so it shows the implementation.
 _steps = ModuleAnalyzer.for_module("raftd.tasks.steps")
 _steps.analyze()
-del _steps.overloads["step"]
+del _steps.overloads["AsyncStep.__call__"]
 
 #: A row of the index's table: the group, if the row starts one, and the page.
 _ROW = re.compile(r"^\| (?:\*\*(.+?)\*\* )?\| \[.+?\]\((.+?)\.md\)", re.MULTILINE)

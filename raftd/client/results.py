@@ -176,8 +176,8 @@ class StepValues(list[T]):
 class CheckpointInfo(HasBody, msgspec.Struct, frozen=True):
     """A value that a job has stored `age` seconds ago, after a step of `duration` seconds.
 
-    `name` starts with `step:`, `failure:`, `signal:`, `deadline:`, `child:` or `result:`. `size` is
-    the size of the value in bytes. The value, `body`, is empty once the job has ended.
+    `name` has a prefix, such as `step:` or `signal:`. `size` is the size of the value in bytes. The
+    value, `body`, is empty once the job has ended.
     """
 
     name: str

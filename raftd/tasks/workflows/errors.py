@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from shlex import quote
 
 from raftd.client.internal import checkpoint_names as names
 from raftd.common.errors import reduce_error
+from raftd.common.reporting import format_command
 
 
 class StepFailed(Exception):
@@ -41,8 +41,8 @@ class InvalidSignal(ValueError):
 
     def __init__(self, problem: str, job: int, name: str, number: int) -> None:
         super().__init__(problem)
-        command = f"raftd signal {job} {quote(name)} VALUE --replace"
-        command += f" --number {number}" * (number > 1)
+        options = ["--number", number] * (number > 1)
+        command = format_command("signal", job, name, "VALUE", "--replace", *options)
         self.remedy = f"replace it with `{command}`, and then replay the job"
 
     __reduce__ = reduce_error

@@ -16,7 +16,7 @@ from asgiref.sync import sync_to_async
 from django.contrib.contenttypes.models import ContentType
 from django.core.cache import caches
 from django.db import Error, connection, connections, transaction
-from raftd.tasks import App
+from raftd.tasks import App, step_sync
 
 app = App(NAME)
 #: The objects that the jobs have used, in the order of their first use.
@@ -61,6 +61,12 @@ def own_loop(sql: str) -> int | None:
 @app.task
 async def two_calls(sql: str) -> list[int | None]:
     return [await coroutine(each) for each in sql.split(",")]
+
+@app.task
+def in_transaction(sql: str) -> int | None:
+    step_sync("inside", transaction.atomic(ordinary.__wrapped__), sql)
+    with transaction.atomic():
+        return step_sync("around", ordinary.__wrapped__, sql)
 
 @app.task
 async def in_thread(sql: str) -> int | None:
@@ -121,6 +127,14 @@ def test_pooled_connection_is_returned_if_other_threads_need_it(run, task, threa
 @pytest.mark.parametrize("task", ["ordinary", "coroutine", "own_loop"])
 def test_next_job_does_not_inherit_a_connection_without_autocommit(run, task, statement):
     assert run(task, QUERY, statement, QUERY, QUERY) == [0, None, 1, 1]
+
+
+@pytest.mark.extended
+def test_step_cannot_begin_inside_a_transaction(run, workers, queue):
+    with pytest.raises(ValueError, match="its outcome is 'dead'"):
+        run("in_transaction", QUERY)
+    [job] = queue.find(workers.tube)
+    assert job.error.startswith('step "around": the step begins inside atomic()')
 
 
 @pytest.mark.extended
