@@ -315,6 +315,29 @@ def test_repeated_sleep_keeps_its_deadline(raftd, queue):
     assert int(exported) == pytest.approx(int(base64.b64decode(deadline)), abs=60_000)
 
 
+def test_mailbox_and_kept_step_continue_after_the_import(raftd, queue, shop):
+    inbox = Signal("inbox", int, repeats=True)
+
+    def double(number: int) -> int:
+        shop.runs.append(number)
+        return 2 * number
+
+    @shop.task
+    def tally() -> list[int]:
+        return [step_sync.using(keep=True)("double", double, inbox.wait_sync()) for _ in range(3)]
+
+    job = tally.put_sync()
+    inbox.send_sync(job, 1)
+    run_tasks(shop.url, shop)
+    inbox.send_sync(job, 2)
+    move(raftd, queue)
+    job = tally.job(next(queue.find("shop.tally")).id)
+    queue.send_signal(job.id, "inbox", json=3)
+    run_tasks(shop.url, shop)
+    assert (job.result_sync(), job.read_sync("double", int)) == ([2, 4, 6], [6])
+    assert shop.runs == [1, 2, 3]
+
+
 def test_cancelled_job_still_cleans_up_after_its_import(raftd, queue, shop):
     job = shop.tasks["order"].put_sync("signal")
     run_tasks(shop.url, shop)
