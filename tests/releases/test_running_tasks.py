@@ -55,8 +55,9 @@ with Client() as queue:
     assert queue.reserve("orders.order", timeout=0) is None
     assert (queue.peek(done), queue.wait(done).json) == (None, -2)
     queue.cancel(unwanted)
-    with queue.jobs("orders.order") as jobs:  # a worker of this release runs no cleanup
-        assert queue.wait(unwanted, 30).outcome == "cancelled" and not jobs.get_nowait()
+    cleanup = queue.reserve("orders.order", timeout=30)
+    assert (cleanup.id, cleanup.cancelled) == (unwanted, True)
+    cleanup.release()
     assert (queue.result(unwanted), queue.wait(unwanted).outcome) == (None, "cancelled")
     print(queue.put("orders.order", json={"number": -4}))
 """
