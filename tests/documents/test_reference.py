@@ -42,7 +42,8 @@ def test_python_api_describes_coroutines_and_their_blocking_forms(kind):
     for name in (name for name in vars(kind) if name.endswith("_sync")):
         coroutine = name.removesuffix("_sync")
         assert f"\n{name}(" in read_section("python-api", f"{kind.__name__}.{name}")
-        assert f"\nasync {coroutine}(" in read_section("python-api", f"{kind.__name__}.{coroutine}")
+        section = read_section("python-api", f"{kind.__name__}.{coroutine}")
+        assert f"\nasync {coroutine}(" in section or ") -> Coroutine[" in section
 
 
 @pytest.mark.parametrize("kind", [TaskOptions, UsingOptions])

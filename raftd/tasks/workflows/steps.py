@@ -87,6 +87,11 @@ class StepRunner:
         try:
             try:
                 body = await self._call(step, call, options.time_limit_s)
+            except BaseException:
+                if job.cancelled and store.stores_tries and not tries.is_open:
+                    # Only a job with a checkpoint cleans up, and this can be its first step.
+                    store.save_in_background(step.name_for(names.START, tries.number), b"")
+                raise
             finally:
                 if not job.timed_out:
                     del self._running[step]

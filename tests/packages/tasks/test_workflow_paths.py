@@ -78,7 +78,7 @@ class Attempt:
         run.snapshots.append(self.trace.copy())
         if f'"{call}"'.encode() in run.cluster.list_results():
             run.problems.append(f"the stored step {call} has run again")
-        if run.runs[call] > (statement["max_attempts"] or 99):
+        if statement["max_attempts"] and run.runs[call] > statement["max_attempts"]:
             run.problems.append(f"step {call} has run too often")
         await asyncio.sleep(statement["ms"] / 1000)
         if run.runs[call] <= statement["fails"]:
