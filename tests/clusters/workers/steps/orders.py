@@ -59,7 +59,8 @@ def record(order: int, name: str, value: object) -> None:
 async def act(order: int, name: str) -> str:
     """Return a value that identifies this run of the step."""
     record(order, name, run := uuid4().hex)
-    await asyncio.sleep(0.02)
+    is_slow = name == "charge" and order % 25 == 24  # so that a crash interrupts it
+    await asyncio.sleep(1.0 if is_slow else 0.02)
     if name == "ship" and order % 7 == 0:
         raise DeadLetter("no carrier")
     return run

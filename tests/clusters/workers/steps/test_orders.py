@@ -67,12 +67,12 @@ def find_expected_end(order, is_approved):
 def check_tries(runs, order, result):
     """Check the steps with options, and remove their failures from `result`."""
     assert len(runs[order, "charge"]) <= 1
-    if result.get("charge") == "Interrupted":
+    if result.get("charge") == "StepInterrupted":
         del result["charge"]
     if orders.is_insured(order):
         assert len(runs[order, "insure"]) >= 3
     if orders.is_scored(order):
-        assert result.pop("score") in ("TimeoutError", "Interrupted")
+        assert result.pop("score") in ("TimeoutError", "StepInterrupted")
         assert len(runs[order, "score"]) <= 2
     for name in "insure", "score":
         times = map(float, runs[order, name])
@@ -131,7 +131,7 @@ def test_orders_are_correct_through_failures_a_deploy_and_a_restore(tmp_path, mo
         for end in ends
         if end.outcome == "done"
         for value in end.json.values()
-        if value in ("Interrupted", "TimeoutError")
+        if value in ("StepInterrupted", "TimeoutError")
     )
     print(f"(is raced, signal has won): {dict(races)}; failed steps: {dict(failures)}")
     assert len(races) == 4
