@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from shlex import quote
 from typing import Literal
 
 import msgspec
 
 from raftd.common.limits import MAX_CHECKPOINTS_LISTED, MAX_OTHER_WAITS
+from raftd.common.reporting import format_command
 from raftd.protocol.schema import checkpoint_names as names
 from raftd.protocol.wire.client import CheckpointInfo, CheckpointsRequest, JobInfo
 
@@ -182,8 +183,9 @@ class _Timeline:
         unfinished = self._list_open_tries() or (self._interrupted if death else [])
         if rows := self._find_invalid_signals():
             for row in rows:
-                command = f"raftd signal {job.id}{_to_replacement(row)}"
-                row.state, row.remedy = "invalid", f"{command} && raftd replay {job.id}"
+                command = format_command("signal", job.id, *_to_replacement(row))
+                row.state = "invalid"
+                row.remedy = f"{command} && {format_command('replay', job.id)}"
         elif rows := [row for row in unfinished if step in ("", row.name)]:
             for row in rows:
                 row.value = error
@@ -219,8 +221,8 @@ class _Timeline:
 
     def _find_invalid_signals(self) -> list[TimelineRow]:
         """Return the signal that the error of a dead job asks to replace."""
-        signals = self._signals.values() if _is_dead(self._job) else ()
-        return [row for row in signals if f"{_to_replacement(row)}`" in self._job.error]
+        signals, error = self._signals.values() if _is_dead(self._job) else (), self._job.error
+        return [row for row in signals if f" {shlex.join(_to_replacement(row))}`" in error]
 
     def _list_open_tries(self) -> list[TimelineRow]:
         return [row for row in self._steps.values() if row.state in ("started", "running")]
@@ -303,7 +305,7 @@ def _mark_dead_children(
             if child is not None and _is_dead(child):
                 row.state, row.value, row.duration_s = "dead", child.error, None
                 dead = (job for job in (child, parent) if _is_dead(job))
-                row.remedy = " && ".join(f"raftd replay {job.id}" for job in dead)
+                row.remedy = " && ".join(format_command("replay", job.id) for job in dead)
                 count -= 1
 
 
@@ -315,10 +317,10 @@ def _end(row: TimelineRow, state: StepState, time_s: float, value: str) -> None:
     row.state, row.value, row.duration_s = state, value, round(time_s - row.start_s, 3) or None
 
 
-def _to_replacement(signal: TimelineRow) -> str:
+def _to_replacement(signal: TimelineRow) -> list[str]:
     """Return the arguments of `raftd signal` that follow the id of the job."""
-    number = f" --number {signal.number}" * (signal.number > 1)
-    return f" {quote(signal.name)} VALUE --replace{number}"
+    number = ["--number", str(signal.number)] if signal.number > 1 else []
+    return [signal.name, "VALUE", "--replace", *number]
 
 
 def _to_excerpt(checkpoint: CheckpointInfo) -> str:
