@@ -8,8 +8,9 @@ import re
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import cached_property, lru_cache, partial
-from types import NoneType, SimpleNamespace
+from types import FunctionType, NoneType, SimpleNamespace
 from typing import Any, Generic, TypeVar, cast, get_args, get_origin, get_type_hints
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -36,6 +37,8 @@ _QUOTED_VALUE = re.compile(r"(Invalid (?:enum )?value) .*?(?= - at `\$|$)")
 
 _EMPTY = inspect.Signature.empty
 _split_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+#: For the functions of steps, by the class to which they are bound.
+_result_converters = WeakKeyDictionary[FunctionType, dict[type, Converter]]()
 
 
 def _read_signature(function: Callable[..., object]) -> inspect.Signature:
@@ -66,8 +69,20 @@ def _resolve(function: Any, annotation: object) -> Converter:
 
 def find_result_converter(function: Callable[..., object]) -> Converter:
     """Return the converter for the result of a step's function. Raises NoJsonForm."""
-    if isinstance(cls := getattr(function, "func", function), type):
-        return _resolve(cls, cls)
+    while isinstance(function, partial):
+        function = function.func
+    owner = getattr(function, "__self__", None)
+    if not isinstance(unbound := getattr(function, "__func__", function), FunctionType):
+        return _resolve_result(function)
+    known = _result_converters.setdefault(unbound, {})
+    if (cls := owner if isinstance(owner, type) else type(owner)) not in known:
+        known[cls] = _resolve_result(function)
+    return known[cls]
+
+
+def _resolve_result(function: Callable[..., object]) -> Converter:
+    if isinstance(function, type):
+        return _resolve(function, function)
     try:
         return _resolve(function, _read_signature(function).return_annotation)
     except ValueError:  # some built-in functions have no signature

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from enum import Enum, auto
+from enum import IntEnum, auto
 from heapq import heappop, heappush
 from itertools import count
 from math import inf
@@ -51,7 +51,7 @@ class StoredFailure(msgspec.Struct, omit_defaults=True):
     after: int | None = None
 
 
-class State(Enum):
+class State(IntEnum):
     #: It has work to do: call a function, write a checkpoint, or read the outcome of a child.
     NEW = auto()
     RUNNING = auto()
@@ -121,6 +121,8 @@ class AttemptJournal:
         self.unsaved: dict[str, bytes] = {}
         #: The number of values that have been read from each signal.
         self.read_signals: dict[str, int] = {}
+        #: Whether any step has stored the start or the end of a try.
+        self.has_tries = False
         #: The ranks of the latest death and kick.
         self.death_rank = self.kick_rank = -1.0
         #: The names and numbers that only earlier attempts have used, and those of other tasks.
@@ -146,7 +148,8 @@ class AttemptJournal:
         """Record a checkpoint, if it is the next one."""
         if position != len(self.stored):
             return
-        prefix, name, use, _ = names.parse(key)
+        prefix, name, use, attempt = names.parse(key)
+        self.has_tries |= attempt > 0
         rank: float = position
         if prefix == names.FAILURE and (after := decode_failure(body).after) is not None:
             rank = after - 1 + position / (position + 1)  # failures keep their own order
@@ -221,7 +224,7 @@ class AttemptJournal:
             return
         del self._by_state[state][operation]
         self._results.pop(operation, None)
-        for key in self._list_keys(operation):
+        for key in self._list_keys(operation) if self._by_key else ():
             if (others := self._by_key.get(key)) is not None:
                 others.pop(operation, None)
                 if not others:
@@ -271,6 +274,21 @@ class AttemptJournal:
         if not (states[State.RUNNING] or any(each.is_retried for each in self._open)):
             return [self._return_unsaved(next(iter(states[State.FAILED])))]
         return self._start(each for each in work if each.is_retried or not each.has_effect)
+
+    def take_lone_turn(self, operation: Operation, now_s: float) -> bool:
+        """Park the operation of a function without branches. Return whether it continues now.
+
+        Most operations come this way, so it skips the indexes that only a choice needs.
+        """
+        if len(self._open) == (operation in self._open) and not (self.error or self.unsaved):
+            if keys := [key for key in self._list_keys(operation) if key in self.stored]:
+                self._return(operation, min(keys, key=self.stored.__getitem__))
+                return True
+            if operation.state is State.NEW:
+                self._enter(operation, State.RUNNING)
+                return True
+        self.park(operation)
+        return bool(self.take_turn(now_s, lambda: True))
 
     def _find_ready(self) -> tuple[str, Operation] | None:
         while self._ready:

@@ -80,13 +80,13 @@ NO_TRIES = Tries()
 
 def read_tries(journal: AttemptJournal, step: Operation) -> Tries:
     tries, stored = NO_TRIES, journal.stored
-    while True:
+    while journal.has_tries:
         number = tries.number
         start, end = (
             stored.get(step.name_for(each, number)) for each in (names.START, names.ERROR)
         )
         if (last := end or start) is None:
-            return tries
+            break
         if last.rank < journal.death_rank:
             tries = Tries(number + 1)
         elif end is None:
@@ -98,6 +98,7 @@ def read_tries(journal: AttemptJournal, step: Operation) -> Tries:
         else:
             due_s = end.time_s + ending.delay_ms / 1000 if end.rank > journal.kick_rank else 0.0
             tries = Tries(number + 1, failures=tries.failures + 1, due_s=due_s)
+    return tries
 
 
 def describe_failure(error: Exception) -> StoredFailure:

@@ -81,8 +81,7 @@ class Turns:
         """Return when an operation has returned, or may do its work. Raises Halted."""
         with self._lock:
             self._check_open(operation)
-            self._journal.park(operation)
-            has_turn = self._journal.take_turn(self.now(), lambda: True)
+            has_turn = self._journal.take_lone_turn(operation, self.now())
             self._journal.remove(operation)
         if not has_turn:
             self.halted = self.halted or [operation]
@@ -152,10 +151,10 @@ class LoopTurns(Turns):
             branch = self._branches.find_current()
             branch.is_in_operation = branch.has_operations = True
             self._owners[operation] = branch, branch.task.cancelling() if branch.task else 0
-        self._journal.park(operation)
         self._delayed_since_s = inf
-        is_alone = len(self._branches.live) == 1 and self._owners[operation][0].parent is None
-        if is_alone and self._journal.take_turn(self.now(), lambda: True):
+        if len(self._branches.live) > 1 or self._owners[operation][0].parent is not None:
+            self._journal.park(operation)
+        elif self._journal.take_lone_turn(operation, self.now()):
             return
         self._parked[operation] = turn = self._loop.create_future()
         self._branches.settle()

@@ -188,7 +188,7 @@ class Workflow:
     async def step(self, step: Operation, call: StepCall, options: StepSettings) -> bytes:
         """Return the stored result of a step, which `call` computes. Raises StepFailed."""
         step.keys = step.name_for(names.STEP), step.name_for(names.FAILURE)
-        if not self._journal.is_over(step):
+        if self._journal.has_tries and not self._journal.is_over(step):
             self._steps.review(step)
         body = await self._perform(step, partial(self._steps.run, step, call, options))
         if step.key == step.keys[0]:
