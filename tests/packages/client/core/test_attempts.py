@@ -41,7 +41,7 @@ def test_cancelled_prefetched_job_is_released_at_once(is_repeated):
     if not is_repeated:
         peer.reply(0, r.StopNotice(1, 1, "cancelled"))
     release, flow = peer.operations()
-    assert (release, flow.credit) == (o.Release([(1, 1)]), 1)
+    assert (release, flow.credit) == (o.Release([(1, 1)], is_unfinished=True), 1)
     assert peer.take().job.id == 2
 
 
@@ -92,7 +92,7 @@ def test_prefetched_job_does_not_start_after_its_time_to_live(is_connected):
     peer.now_s += 0.5
     assert peer.take().job.id == 2
     requests = peer.sent() if is_connected else peer.attach(epoch=2)
-    assert o.Release([(1, 1)]) in [request.what for request in requests]
+    assert o.Release([(1, 1)], is_unfinished=True) in [request.what for request in requests]
 
 
 def test_expired_job_is_released_while_the_program_is_busy():
@@ -100,7 +100,7 @@ def test_expired_job_is_released_while_the_program_is_busy():
     running = peer.take()
     peer.later(0.5)
     release, flow = peer.operations()
-    assert (release, flow.credit) == (o.Release([(2, 2)]), 1)
+    assert (release, flow.credit) == (o.Release([(2, 2)], is_unfinished=True), 1)
     assert peer.core.is_held(running)
     assert not peer.subscription.ready
 

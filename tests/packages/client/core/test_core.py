@@ -290,7 +290,9 @@ def test_late_job_is_released():
     assert peer.results == [r.Jobs([])]
     assert [request.what for request in peer.sent()] == [operations.StopReserving(reserve.id)]
     peer.reply(reserve.id, r.Jobs([job(5)]))
-    assert [request.what for request in peer.sent()] == [operations.Release([(5, 5)])]
+    assert [request.what for request in peer.sent()] == [
+        operations.Release([(5, 5)], is_unfinished=True)
+    ]
     assert not peer.core.reservations
 
 

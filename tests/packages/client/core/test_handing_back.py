@@ -23,7 +23,7 @@ def test_jobs_are_released_after_the_credit_is_gone():
     assert [request.what for request in requests] == [
         o.Flow(former, 2, 0, 1),
         o.StopReserving(former),
-        o.Release([(2, 2)]),
+        o.Release([(2, 2)], is_unfinished=True),
         o.Subscribe(["t"], 0, 1, reports_start=True),
     ]
     peer.reply(requests[1].id, r.Jobs([]))
@@ -39,9 +39,12 @@ def test_jobs_in_transit_are_released_before_new_jobs_can_arrive():
     _, cancel, _, subscribe = peer.sent()
     assert subscribe.what.credit == 0
     peer.reply(former, r.Pushed(2, job(2)))
-    assert peer.operations() == [o.Release([(2, 2)])]
+    assert peer.operations() == [o.Release([(2, 2)], is_unfinished=True)]
     peer.reply(cancel.id, r.Jobs([job(3)]))
-    assert peer.operations() == [o.Release([(3, 3)]), o.Flow(subscribe.id, 0, 1, 1)]
+    assert peer.operations() == [
+        o.Release([(3, 3)], is_unfinished=True),
+        o.Flow(subscribe.id, 0, 1, 1),
+    ]
     peer.reply(subscribe.id, r.Pushed(1, job(4)))
     assert (peer.take().job.id, peer.take()) == (4, None)
 
@@ -123,4 +126,4 @@ def test_subscription_that_ends_during_a_change_of_tubes_does_not_return():
     peer.core.unsubscribe(peer.subscription, peer.now_s)
     peer.sent()
     peer.reply(stop.id, r.Jobs([job(1)]))
-    assert peer.operations() == [o.Release([(1, 1)])]
+    assert peer.operations() == [o.Release([(1, 1)], is_unfinished=True)]
