@@ -161,7 +161,8 @@ class TaskHandler:
         assert task is not None
         task.branches = Branches(self._package)
         if _has_begun(job):
-            await task.open_workflow().start()
+            await (workflow := task.open_workflow()).start()
+            task.branches.is_job_cancelled = workflow.is_cancelled
         arguments, value, raised = self._start(task), None, None
         outer = scope.set(task.branches)
         try:

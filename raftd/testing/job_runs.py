@@ -13,6 +13,7 @@ from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
+from math import inf
 from queue import SimpleQueue
 from typing import Any, cast
 
@@ -44,6 +45,8 @@ _SHORTEST_DELAY_S = 0.001
 _MAX_THREAD_WAIT_S = 10.0
 #: Runs of one job after which its waits are assumed to be an endless loop.
 _MAX_RUNS = 1_000
+#: Repetitions of a step that snoozes, after which it is assumed to wait for something else.
+_MAX_POLLS = 20
 #: The outcomes after which a job runs again in the same pass, if it is ready.
 _CONTINUED = "suspended", "cancelled"
 #: Time for which a job that has exceeded its time limit stays reserved while its handler ends.
@@ -146,7 +149,8 @@ def run_tasks(
     Like a worker, this first applies the policies and schedules, and enters the lifespan.
 
     A job that waits between its steps runs again if its wait ends during the call, and only its
-    last run is returned. With `skip_waits`, each sleep and each timeout ends once no job is ready.
+    last run is returned. With `skip_waits`, each sleep and each timeout ends once no job is ready,
+    and a step that snoozes is first repeated up to 20 times.
     """
     _reject_running_loop("run_async_tasks")
     with _connect(app, url), Lifespans(_find_runner()) as lifespans:
@@ -245,6 +249,8 @@ class _Run:
         self._skip_waits = skip_waits
         self._runs: dict[int, JobRun] = {}
         self._run_counts: Counter[int] = Counter()
+        #: The jobs that wait for a step that has snoozed, and their fruitless runs in a row.
+        self._polls: Counter[int] = Counter()
 
     def run(self) -> list[JobRun]:
         with _join_threads(), Client(self._url) as client:
@@ -273,17 +279,27 @@ class _Run:
         while True:
             burst = Burst(client, list(self._handlers), trusts_others=False)
             while (job := burst.reserve()) is not None:
-                if job.id in self._runs and self._runs[job.id].outcome not in _CONTINUED:
+                has_run = job.id in self._runs and self._runs[job.id].outcome not in _CONTINUED
+                if has_run and not 0 < self._polls[job.id] <= _MAX_POLLS:
                     burst.set_aside(job)  # closing the client releases it
                     continue
-                self._run_counts[job.id] += 1
+                self._run_counts[job.id] += not self._polls[job.id]
                 if self._run_counts[job.id] > _MAX_RUNS:
                     raise RuntimeError(f"job {job.id} has not ended after {_MAX_RUNS:,} waits")
                 observed = _ObservedJob(client, internal.find_reservation(job))
                 (attempt := Attempt(observed)).prepare(self._handlers[job.tube])
                 yield attempt, self._handlers[job.tube]
-            if not (self._skip_waits and self._end_first_wait(client)):
-                return
+            if not (self._skip_waits and (self._end_polls(client) or self._end_first_wait(client))):
+                break
+        self._end_polls(client, inf)  # for the next pass
+
+    def _end_polls(self, client: Client, limit: float = _MAX_POLLS) -> bool:
+        """Make the jobs that wait for a poll ready. Return False if there are none."""
+        ids = [id for id, count in self._polls.items() if count <= limit]
+        for id in ids:
+            with suppress(NotFound):
+                client.kick_job(id)
+        return bool(ids)
 
     def _end_first_wait(self, client: Client) -> bool:
         """End the sleep or timeout that is due first. Return False if there is none."""
@@ -299,6 +315,10 @@ class _Run:
 
     def _finish(self, attempt: Attempt) -> JobRun:
         attempt.conclude(retry_delay_s=0)
+        if self._skip_waits and attempt.state.is_polling:
+            self._polls[attempt.job.id] += 1
+        else:
+            del self._polls[attempt.job.id]
         if self._skip_backoff and attempt.outcome.name == "failed":
             attempt.outcome = AttemptOutcome("failed", attempt.outcome.error, _SHORTEST_DELAY_S)
         try:
@@ -312,8 +332,13 @@ class _Run:
 def _find_timer(job: JobInfo) -> str:
     """Return the name of the sleep or timeout that ends the job's delay, or ""."""
     awaited = map(names.parse, (job.awaits, *job.other_awaits))
-    first = next((each for each in awaited if each.prefix != names.RESULT), None)
-    return first.name if first and first.prefix in (names.DEADLINE, names.SIGNAL) else ""
+    timers = {names.DEADLINE, names.SIGNAL}
+    for each in awaited:
+        if each.prefix == names.STEP:  # the delay is a poll's, so a signal may have no timeout
+            timers.discard(names.SIGNAL)
+        elif each.prefix != names.RESULT:
+            return each.name if each.prefix in timers else ""
+    return ""
 
 
 def _report(attempt: Attempt, raise_errors: bool) -> JobRun:

@@ -106,6 +106,8 @@ class FunctionAttempt(TaskAttempt):
         self.on_put: Callable[[str], None] | None = None
         #: Whether the function is being unwound for a wait, which is no error.
         self.is_waiting: Callable[[], bool] = bool
+        #: Whether one of its waits is a step that has snoozed.
+        self.is_polling = False
 
     def job_put(self, tube: str) -> None:
         if self.on_put is not None:

@@ -12,11 +12,13 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from types import FrameType
 from typing import Any, Literal, cast
 
-from raftd.tasks.workflows.errors import Halted
+from raftd.tasks.workflows.errors import Cancelled, Halted
+from raftd.tasks.workflows.finally_blocks import is_in_finally
 
 #: What a blocked branch awaits: other branches, asyncio.wait, a lock or a semaphore, an event or a
 #: queue, or anything else.
@@ -47,6 +49,11 @@ class Branch:
     has_operations: bool = False
     #: Whether the attempt has stopped waiting for its foreign `await`.
     is_overdue: bool = False
+    #: Whether it has received Cancelled, and whether a branch of it has ended after that.
+    is_cancelled: bool = False
+    has_cancelled_branch: bool = False
+    #: Whether it was created in a `finally` block. This is known only for a cancelled job.
+    is_in_finally: bool = False
 
     def list_lineage(self) -> Iterator[Branch]:
         branch: Branch | None = self
@@ -94,6 +101,8 @@ class Branches:
         self.timeouts: dict[asyncio.TimerHandle, Branch] = {}
         self.on_settled: Callable[[], None] | None = None
         self.on_timeout: Callable[[Branch], None] | None = None
+        #: Whether the job is cancelled, and whether a branch has received Cancelled.
+        self.is_job_cancelled = self.is_cancelling = False
         #: The branches whose first step is running, with an eager task factory.
         self._starting: list[Branch] = []
         #: The branches that have run since they were last found to await other branches.
@@ -112,6 +121,9 @@ class Branches:
     def create_task(self, create: Callable[[], asyncio.Task[Any]]) -> asyncio.Task[Any]:
         parent = self.find_current()
         self._starting.append(branch := Branch(parent, tick(), sys.exception() or parent.handled))
+        if self.is_job_cancelled:
+            branch.is_cancelled = parent.is_cancelled
+            branch.is_in_finally = parent.is_in_finally or is_in_finally()
         try:
             task = create()
         finally:
@@ -125,7 +137,9 @@ class Branches:
         task.add_done_callback(self._task_ended)
 
     def _task_ended(self, task: asyncio.Task[Any]) -> None:
-        self._unknown.discard(self.live.pop(task))
+        self._unknown.discard(branch := self.live.pop(task))
+        if branch.is_cancelled and branch.parent is not None:
+            branch.parent.has_cancelled_branch = True
         if isinstance(error := task._exception, Halted | BaseExceptionGroup) and _is_halt(error):
             task.exception()  # asyncio would log it as never retrieved
 
@@ -172,6 +186,31 @@ class Branches:
             if isinstance(owner, asyncio.Task) and (branch := self.live.get(owner)):
                 self._unknown.add(branch)
             self.settle()
+
+    # -- the cancellation of the job --------------------------------------------------------------
+
+    def pass_cancellation(self, callback: Callable[..., object], *args: Any) -> None:
+        """Run a callback. If it wakes a branch that the cancellation has reached, raise it there.
+
+        For `asyncio.wait` and a `TaskGroup`, a cancelled branch has merely ended.
+        """
+        task = getattr(callback, "__self__", None)
+        branch = self.live.get(task) if isinstance(task, asyncio.Task) else None
+        if branch and not branch.is_cancelled and args and asyncio.isfuture(awaited := args[0]):
+            is_joined = not branch.is_in_operation and self.find_awaited(branch) != "foreign"
+            is_stopped = awaited.cancelled() and (is_joined or branch.is_in_operation)
+            if is_stopped or (is_joined and branch.has_cancelled_branch):
+                branch.is_cancelled = True
+                if awaited.cancelled() or awaited.exception() is None:
+                    args = (self._loop.create_future(),)
+                    args[0].set_exception(Cancelled())
+        callback(*args)
+
+    def cancel_blocked(self) -> None:
+        """Raise Cancelled in the branches whose lock or event no operation can release any more."""
+        for branch in self.live.values():
+            if not branch.is_cancelled and self.find_awaited(branch) in ("lock", "event"):
+                cast(Any, branch.task)._fut_waiter.cancel()
 
     # -- what the branches await ------------------------------------------------------------------
 
@@ -296,9 +335,11 @@ def _report_callbacks(loop: asyncio.AbstractEventLoop) -> None:
     def report_callback(
         callback: Callable[..., object], *args: object, context: Context | None = None
     ) -> asyncio.Handle:
-        handle = call_soon(callback, *args, context=context)
-        if (branches := scope.get() if context is None else context.get(scope)) is not None:
-            branches.callback_scheduled(callback)
+        if (branches := scope.get() if context is None else context.get(scope)) is None:
+            return call_soon(callback, *args, context=context)
+        run = partial(branches.pass_cancellation, callback) if branches.is_cancelling else callback
+        handle = call_soon(run, *args, context=context)
+        branches.callback_scheduled(callback)
         return handle
 
     vars(loop).update(call_soon=report_callback, raftd_reports_callbacks=True)

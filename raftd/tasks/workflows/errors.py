@@ -31,6 +31,9 @@ class Cancelled(asyncio.CancelledError):
     Like its base class, this is not an `Exception`.
     """
 
+    def __str__(self) -> str:
+        return "the job was cancelled"
+
 
 class Halted(BaseException):
     """The attempt is ending, and the function will run again from its start."""

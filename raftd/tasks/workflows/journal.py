@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import IntEnum, auto
 from heapq import heappop, heappush
-from itertools import count
+from itertools import count, takewhile
 from math import inf
 from typing import Literal, NamedTuple
 
@@ -83,6 +83,9 @@ class Operation:
     is_mailbox: bool = False
     #: Whether a cancellation of the job spares it.
     is_cleanup: bool = False
+    #: The number of branches around it. The outermost learns first of a cancellation, because a
+    #: `TaskGroup` would otherwise interrupt the cleanups of its branches.
+    depth: int = 0
     #: Whether it was called after the function had ended.
     is_late: bool = False
     #: What it waits for: a checkpoint, a time, and one child (its id) or all children (0).
@@ -136,7 +139,7 @@ class AttemptJournal:
         self._open: dict[Operation, State] = {}
         self._by_state: dict[State, dict[Operation, None]] = {state: {} for state in State}
         self._by_key: dict[str, dict[Operation, None]] = {}
-        self._ready: list[tuple[float, int, str, Operation]] = []
+        self._ready: list[tuple[float, int, int, str, Operation]] = []
         self._tickets = count()
         self._results: dict[Operation, None] = {}
         #: A lower bound for the ends of the waits.
@@ -167,7 +170,11 @@ class AttemptJournal:
         elif prefix not in _FROM_OUTSIDE and use > self._uses.get(name, 0):
             self.unreached[name, use] = None
         for operation in self._by_key.get(key, ()):
-            heappush(self._ready, (rank, next(self._tickets), key, operation))
+            self._add_ready(rank, key, operation)
+
+    def _add_ready(self, rank: float, key: str, operation: Operation) -> None:
+        depth = operation.depth * (key == names.CANCEL)
+        heappush(self._ready, (rank, depth, next(self._tickets), key, operation))
 
     def find(self, key: str) -> bytes | None:
         stored = self.stored.get(key)
@@ -199,6 +206,12 @@ class AttemptJournal:
     def is_cancelled(self) -> bool:
         return names.CANCEL in self.stored and not self._is_dead_letter
 
+    def find_skipped_step(self) -> str:
+        """Return the last step or child before the cancellation, if this attempt has missed it."""
+        earlier = map(names.parse, takewhile(names.CANCEL.__ne__, self.stored))
+        effects = [each for each in earlier if each.prefix in (names.STEP, names.CHILD)]
+        return next((last.name for last in effects[-1:] if last[1:3] in self.unreached), "")
+
     # -- operations -------------------------------------------------------------------------------
 
     def list_open(self, *states: State) -> list[Operation]:
@@ -216,7 +229,7 @@ class AttemptJournal:
         for key in self._list_keys(operation):
             if key in self.stored or key in self.unsaved:
                 rank = self.stored[key].rank if key in self.stored else len(self.stored) - 0.5
-                heappush(self._ready, (rank, next(self._tickets), key, operation))
+                self._add_ready(rank, key, operation)
             self._by_key.setdefault(key, {})[operation] = None
 
     def remove(self, operation: Operation) -> None:

@@ -17,7 +17,8 @@ from math import inf
 from typing import Any, TypeVar
 
 from raftd.tasks.workflows.branches import Branch, Branches, describe_place, tick
-from raftd.tasks.workflows.errors import Halted
+from raftd.tasks.workflows.errors import Cancelled, Halted
+from raftd.tasks.workflows.finally_blocks import is_in_finally
 from raftd.tasks.workflows.journal import AttemptJournal, Operation, State
 from raftd.work import DeadLetter
 
@@ -70,6 +71,9 @@ class Turns:
     def find_handled(self) -> BaseException | None:
         """Return the exception whose `except` or `finally` block is calling."""
         return sys.exception()
+
+    def is_in_finally(self) -> bool:
+        return is_in_finally()
 
     def may_use(self, name: str) -> bool:
         """Record the use of a name. Return whether it follows the last use in every attempt."""
@@ -140,6 +144,9 @@ class LoopTurns(Turns):
     def find_handled(self) -> BaseException | None:
         return sys.exception() or self._branches.find_current().handled
 
+    def is_in_finally(self) -> bool:
+        return self._branches.find_current().is_in_finally or is_in_finally()
+
     def may_use(self, name: str) -> bool:
         branch, last = self._branches.find_current(), self._users.get(name)
         self._users[name] = branch, tick()
@@ -151,6 +158,8 @@ class LoopTurns(Turns):
             branch = self._branches.find_current()
             branch.is_in_operation = branch.has_operations = True
             self._owners[operation] = branch, branch.task.cancelling() if branch.task else 0
+            if self._journal.is_cancelled:
+                operation.depth = len(list(branch.list_lineage()))
         self._delayed_since_s = inf
         if len(self._branches.live) > 1 or self._owners[operation][0].parent is not None:
             self._journal.park(operation)
@@ -166,6 +175,8 @@ class LoopTurns(Turns):
         self._branches.operation_ended(owner[0])
         self._parked.pop(operation, None)
         self._journal.remove(operation)
+        if isinstance(error, Cancelled):
+            owner[0].is_cancelled = self._branches.is_cancelling = True
         if self._has_timed_out and type(error) is asyncio.CancelledError:
             self._reject(_TIMEOUT.format("has cancelled", operation.name))
         if error is not None:
@@ -210,6 +221,8 @@ class LoopTurns(Turns):
         elif journal.is_stuck and self._patience_end_s == inf and self._may_halt():
             self._halt()
             return
+        elif self._branches.is_cancelling and not journal.list_open():
+            self._branches.cancel_blocked()
         self._set_timer(min(journal.find_due_s(now_s), self._patience_end_s, self._poll_children()))
 
     def _resume(self, operation: Operation, error: Halted | None = None) -> None:
@@ -307,6 +320,7 @@ class LoopTurns(Turns):
     def _unwind(self) -> None:
         """Raise Halted in the parked operations, and cancel the other branches."""
         main, current = self._branches.main, asyncio.current_task()
+        self._branches.is_cancelling = False
         parked = {self._owners[operation][0] for operation in self._parked}
         others = [
             branch

@@ -53,6 +53,10 @@ _SECOND_WAIT = (
 _REPEATED_EFFECT = (
     "{} is outside of steps, so it would be repeated after the wait for {}; move it into a step"
 )
+_SKIPPED_CLEANUP = (
+    "the job was cancelled after {0!r}, but the code no longer gets that far, so it may have "
+    "missed a cleanup; move new steps behind {0!r} and replay the job, or delete it"
+)
 _CLEANED_UP = "the failure is final, because a step has run for it in `except` or `finally`"
 _UNREACHED = (
     "an earlier attempt has stored {!r}, but this attempt did not reach it; names must be the same "
@@ -88,6 +92,7 @@ class Workflow:
         #: The exceptions behind the failures, and those whose handlers have called a step.
         self._causes: dict[StepFailed, Exception] = {}
         self._cleaned_up: list[BaseException] = []
+        self._has_raised_cancelled = False
         #: Whether an operation has met the worker's interruption, and why one could not work.
         self._has_halted = False
         self._pause: Callable[[], Snooze] | None = None
@@ -151,6 +156,8 @@ class Workflow:
             operation.is_cleanup = operation.has_effect or _follows_cancellation(handled)
             if operation.has_effect and not any(each is handled for each in self._cleaned_up[-1:]):
                 self._cleaned_up.append(handled)
+        elif self.is_cancelled and (operation.has_effect or self._has_raised_cancelled):
+            operation.is_cleanup = self._turns.is_in_finally()
         return operation
 
     async def _perform(self, operation: Operation, work: Callable[[], Awaitable[None]]) -> bytes:
@@ -164,12 +171,13 @@ class Workflow:
                 if operation.state is State.RETURNED:
                     break
                 await self._work(operation, work)
+            if operation.key == names.CANCEL:
+                self._has_raised_cancelled = True
+                raise Cancelled
         except BaseException as error:
             self._turns.leave(operation, error)
             raise
         self._turns.leave(operation, None)
-        if operation.key == names.CANCEL:
-            raise Cancelled("the job was cancelled")
         return self._journal.find(operation.key) or b""
 
     async def _work(self, operation: Operation, work: Callable[[], Awaitable[None]]) -> None:
@@ -349,6 +357,8 @@ class Workflow:
         if turns.halted is not None and (self.is_cancelled or not is_own):
             return await self._suspend(turns.halted, effect)
         if raised is None:
+            if self.is_cancelled and (skipped := journal.find_skipped_step()):
+                raise DeadLetter(_SKIPPED_CLEANUP.format(skipped))
             for error, cause in self._causes.items():
                 store.warn(f"handled the failure of {error}", cause)
             return None
@@ -393,6 +403,8 @@ class Workflow:
         if effect and (awaited := [each.awaits for each in waits if not each.is_retried]):
             raise DeadLetter(_REPEATED_EFFECT.format(effect, awaited[0]))
         plan = ending.plan_suspension(journal, waits, self._turns.awaits_lock, self._turns.now())
+        if store.attempt is not None:
+            store.attempt.is_polling = bool(errors) and not failures
         if len(errors) == len(waits) and not failures:  # only polls
             return Snooze(max(0, plan.delay_s))
         if not failures:

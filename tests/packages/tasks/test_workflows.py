@@ -6,6 +6,7 @@ import asyncio
 import time
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 
 import pytest
 
@@ -203,6 +204,35 @@ def test_poll_resets_the_failures_of_its_step(app, queue):
     assert run(app) == ["done"]
 
 
+@pytest.mark.parametrize(("polls", "result"), [(3, "merged"), (999, "late")])
+def test_skipped_waits_include_polls_but_not_endless_ones(app, effects, polls, result):
+    def check() -> str:
+        if len(effects) < polls:
+            effects.run("poll")
+            raise Snooze(30)
+        return "merged"
+
+    @app.task
+    async def review() -> str:
+        poll, timer = map(asyncio.create_task, (step("check", check), sleep("deadline", DAY)))
+        await asyncio.wait([poll, timer], return_when=asyncio.FIRST_COMPLETED)
+        return poll.result() if poll.done() else "late"
+
+    job = review.put_sync()
+    assert (run(app, skip_waits=True), job.result_sync(0)) == (["done"], result)
+
+
+def test_endless_poll_is_ready_for_the_next_run_that_skips_waits(app, effects):
+    def check() -> None:
+        if not effects:
+            raise Snooze(30)
+
+    app.task(name="review")(lambda: step_sync("check", check)).put_sync()
+    assert run(app, skip_waits=True) == ["snoozed"]
+    effects.run("merge")
+    assert run(app) == ["done"]
+
+
 def test_retry_of_a_neighbor_does_not_repeat_a_final_failure(app, effects):
     @app.task
     async def fan() -> None:
@@ -328,6 +358,123 @@ def test_cancellation_interrupts_the_first_step_and_no_ordinary_step_follows(app
     job = book.put_sync()
     assert (run(app), effects) == (["cancelled"], ["refund"])
     assert job.status_sync().state == "cancelled"
+
+
+async def race(*calls):
+    tasks = [asyncio.create_task(call) for call in calls]
+    await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+
+
+async def group(*calls):
+    async with asyncio.TaskGroup() as tasks:
+        for call in calls:
+            tasks.create_task(call)
+
+
+async def group_with_a_body(*calls):
+    async with asyncio.TaskGroup() as tasks:
+        for call in calls:
+            tasks.create_task(call)
+        await sleep("first", 0)
+        await sleep("body", DAY)
+
+
+async def event(*calls):
+    async def notify(call):
+        await call
+        ended.set()
+
+    ended = asyncio.Event()
+    tasks = [asyncio.create_task(notify(call)) for call in calls]
+    await ended.wait()
+    return tasks
+
+
+JOINS = {
+    "race": race,
+    "group": group,
+    "group with a body": group_with_a_body,
+    "event": event,
+    "gather": asyncio.gather,
+    "gather of exceptions": partial(asyncio.gather, return_exceptions=True),
+    "nested": lambda *calls: group_with_a_body(race(calls[0]), group(calls[1])),
+    "directly": lambda *calls: next(map(asyncio.create_task, [race(*calls)])),
+}
+
+
+@pytest.mark.parametrize("join", JOINS)
+def test_cancellation_reaches_each_branch_and_the_function_around_them(app, effects, join):
+    async def hold(name):
+        try:
+            await sleep(name, DAY)
+        except Cancelled:
+            await step(f"free-{name}", effects.run_slowly, name, 0.01)
+            raise
+
+    @app.task
+    async def book() -> None:
+        try:
+            await JOINS[join](hold("car"), hold("room"))
+            effects.run("end")
+        except* Cancelled:
+            await asyncio.gather(effects.step("refund"))
+            await effects.step("mail")
+
+    job = book.put_sync()
+    run(app)
+    job.cancel_sync()
+    assert (run(app), sorted(effects)) == (["cancelled"], ["car", "mail", "refund", "room"])
+
+
+@pytest.mark.parametrize("is_handled", [True, False])
+def test_finally_runs_its_steps_even_if_no_exception_passes_it(app, queue, effects, is_handled):
+    async def release():
+        await effects.step("release")
+
+    @app.task
+    async def book() -> None:
+        try:
+            await sleep("nap", DAY if is_handled else 0)
+        except Cancelled:
+            await effects.step("refund")
+        finally:
+            await step.using(backoff=[600])("unlock", effects.run, "unlock")
+            await asyncio.gather(release())
+        while await effects.step("ship"):
+            pass
+
+    job, effects.failures["unlock"] = book.put_sync(), not is_handled
+    run(app, skip_backoff=False)
+    job.cancel_sync()
+    run(app)
+    queue.kick(book.tube)
+    run(app)
+    assert effects == ["refund" if is_handled else "unlock", "unlock", "release"]
+    assert job.status_sync().state == "cancelled"
+
+
+def test_new_step_cannot_silently_hide_a_cleanup(app, queue, effects):
+    new_steps = []
+
+    @app.task
+    async def order() -> None:
+        for name in new_steps:
+            await effects.step(name)
+        await effects.step("charge")
+        try:
+            await sleep("nap", DAY)
+        finally:
+            await effects.step("refund")
+
+    job = order.put_sync()
+    run(app)
+    new_steps.append("audit")
+    job.cancel_sync()
+    assert run(app) == ["dead-lettered"]
+    assert "move new steps behind 'charge'" in job.status_sync().error
+    new_steps.clear()
+    queue.kick(order.tube)
+    assert (run(app), effects) == (["cancelled"], ["charge", "refund"])
 
 
 def test_children_of_a_cancelled_job_clean_up_too(app, booking, effects):
