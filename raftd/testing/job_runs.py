@@ -311,6 +311,8 @@ class _Run:
         ]
         if waits:
             client.send_signal(*min(waits)[1:])
+            for id, count in self._polls.items():  # they may be waiting for that job
+                self._polls[id] = min(count, _MAX_POLLS)
         return bool(waits)
 
     def _finish(self, attempt: Attempt) -> JobRun:

@@ -222,6 +222,26 @@ def test_skipped_waits_include_polls_but_not_endless_ones(app, effects, polls, r
     assert (run(app, skip_waits=True), job.result_sync(0)) == (["done"], result)
 
 
+def test_poll_sees_a_job_whose_sleep_was_skipped(app):
+    @app.task
+    async def build() -> str:
+        await sleep("compile", DAY)
+        return "image"
+
+    async def find_image(id: int) -> str:
+        try:
+            return await build.job(id).result(timeout=0)
+        except TimedOut:
+            raise Snooze(10) from None
+
+    @app.task
+    async def deploy(id: int) -> str:
+        return await step("image", find_image, id)
+
+    job = deploy.put_sync(build.put_sync().id)
+    assert (run(app, skip_waits=True), job.result_sync(0)) == (["done", "done"], "image")
+
+
 def test_endless_poll_is_ready_for_the_next_run_that_skips_waits(app, effects):
     def check() -> None:
         if not effects:
