@@ -95,7 +95,10 @@ class TaskRecord(msgspec.Struct):
             self.attempt_started(failure.worker, time.time() - failure.age)
             is_last = failure is failures[-1]
             path = _find_class_path(failure.error, job.traceback, is_last)
-            self.errors.append((path, (is_last and job.traceback) or failure.error))
+            text = (is_last and job.traceback) or failure.error
+            if path == "builtins.Exception" and failure.error not in text:  # as for a time limit
+                text = f"{text.rstrip()}\n\n{failure.error}"
+            self.errors.append((path, text))
 
     def to_result(self, job_id: int, task: Task) -> TaskResult:
         call = self.call

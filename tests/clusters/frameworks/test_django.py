@@ -208,10 +208,9 @@ def test_time_limit_cancels_a_coroutine(tasks, work, raftd):
     work()
     assert refresh(result).status == "FAILED"
     (error,) = result.errors
-    assert (error.exception_class, error.traceback) == (
-        Exception,
-        "the time limit of 0.05 s was exceeded",
-    )
+    assert error.exception_class is Exception
+    assert ", in hang\n" in error.traceback
+    assert error.traceback.endswith("\n\nthe time limit of 0.05 s was exceeded")
 
 
 def test_signals_are_sent_and_their_receivers_cannot_fail_a_task(tasks, work):
