@@ -254,7 +254,7 @@ STEPS: dict[str, dict[str, Step]] = {
         ),
     },
     "docs/applications/steps.md": {
-        'raftd put orders.fulfil \'{"order": 7': Step(before="start_guide steps"),
+        "python place.py": Step(before="start_guide steps"),
         "pytest": Step(
             before="export PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 PYTEST_PLUGINS=raftd.testing"
         ),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.common.limits import ENDLESS_PAUSE_MS, MAX_CHECKPOINTS_LISTED, MAX_JOURNAL_BYTES
+from raftd.common.limits import MAX_CHECKPOINTS_LISTED, MAX_JOURNAL_BYTES
 from raftd.protocol.schema import commands as c
 from raftd.protocol.schema import operations as o
 from raftd.protocol.schema import replies as r
@@ -13,56 +13,13 @@ from raftd.protocol.schema.policy import Policy
 from raftd.protocol.schema.users import Quota, SetQuota
 from raftd.protocol.wire import client as w
 from raftd.protocol.wire.validation import find_problem
-from raftd.server.listeners.native.checkpoints import find_checkpoints
-from raftd.server.listeners.native.reads import describe_job
 from tests.packages.server.jobs.capacity.harness import LIMIT, PRODUCER, Tenants
 from tests.packages.server.jobs.harness import JOB, Schedules
 from tests.packages.server.jobs.tracking.harness import CHANGED
-from tests.packages.server.jobs.workflows.harness import Flows
+from tests.packages.server.jobs.workflows.harness import HOUR_MS, Journals, to_release
 
-HOUR_MS = 3_600_000
 STORED, TOO_LATE = r.Checkpointed(True), r.Checkpointed(False)
 FIRST = r.Checkpointed(True, count=1)
-
-
-def to_release(job, name="signal:go", delay_ms=ENDLESS_PAUSE_MS, seen=0, children=False):
-    return o.Release([job], delay_ms, None, True, o.Wakeup(name, seen, children))
-
-
-class Journals(Flows):
-    """The state is restored from its snapshot before each write and each read."""
-
-    def store(self, id, name="step:a", body=b"1", **fields):
-        self.restarted()
-        return self.request(o.Checkpoint((id, 0), name, body, **fields))
-
-    def spawn(self, id, name="a", tube="packs"):
-        return self.store(id, f"child:{name}", b"", child=o.Put(tube, [JOB]))
-
-    def signal(self, id, name="go", body=b"1"):
-        self.restarted()
-        return self.request(o.Signal(id, name, body))
-
-    def suspend(self, id, **fields):
-        fields.setdefault("seen", self.machine.workflows.journals.count_checkpoints(id))
-        assert self.request(to_release((id, 0), **fields)) == CHANGED
-
-    def sleeper(self, **options):
-        id = self.add("reserved", **options)
-        self.store(id)
-        self.suspend(id)
-        return id
-
-    def read(self, id, **fields):
-        self.restarted()
-        request = w.CheckpointsRequest(1, id, **fields)
-        return find_checkpoints(self.machine, request, self.now, ("mail", "dead"))
-
-    def values(self, id):
-        return {each.name: each.body for each in self.read(id).checkpoints}
-
-    def info(self, id):
-        return describe_job(self.machine, self.machine.jobs[id], self.now, ())
 
 
 def test_first_write_wins_and_ends_with_the_job():

@@ -9,7 +9,7 @@ from raftd.protocol.schema import operations as o
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.policy import Policy
 from tests.packages.server.jobs.harness import JOB
-from tests.packages.server.jobs.workflows.test_checkpoints import HOUR_MS, Journals
+from tests.packages.server.jobs.workflows.harness import HOUR_MS, Journals
 
 
 def start_cleanup(queue, **options):

@@ -15,7 +15,7 @@ from raftd.protocol.wire.validation import find_problem
 from raftd.server.listeners.native.checkpoints import find_step_values
 from tests.packages.server.jobs.capacity.harness import BOB, PRODUCER, Tenants
 from tests.packages.server.jobs.harness import JOB
-from tests.packages.server.jobs.workflows.test_checkpoints import HOUR_MS, Journals, to_release
+from tests.packages.server.jobs.workflows.harness import HOUR_MS, Journals, to_release
 
 KEY = o.Unique("cart")
 

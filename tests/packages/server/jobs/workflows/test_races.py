@@ -8,7 +8,7 @@ from raftd.protocol.schema import operations as o
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.levels import required_level
 from raftd.protocol.schema.policy import Policy
-from tests.packages.server.jobs.workflows.test_checkpoints import HOUR_MS, Journals
+from tests.packages.server.jobs.workflows.harness import HOUR_MS, Journals
 
 
 @pytest.mark.parametrize("level", [12, 13])
