@@ -157,6 +157,31 @@ test("a mailbox keeps its values for a successor, and a withdrawn wait takes non
   assert.deepEqual(s.effects, ["a", "next b undefined"]);
 });
 
+/** Read signals whose names together exceed the limit for a delete. */
+async function readManySignals(s, job) {
+  const names = Array.from({ length: 900 }, (_, index) => `${index}`.padEnd(200, "€"));
+  await job.step("send", () => Promise.all(names.map((name) => s.queue.sendSignal(job.id, name))));
+  await Promise.all(names.map((name) => job.waitFor(name)));
+}
+
+for (const [name, successor, expected] of [
+  ["can end", undefined, /^read$/],
+  ["can have a successor", { json: "next" }, /^read$/],
+  ["cannot pass on its key", { json: "next", unique: "cart" }, /900 .* use one mailbox/],
+]) {
+  test(`a job that has read very many signals ${name}`, async (t) => {
+    const s = new Scenario(t);
+    await s.start(async (job) => {
+      await readManySignals(s, job);
+      if (successor) job.addSuccessor(s.childTube, successor);
+      return JSON.stringify("read");
+    });
+    await until(() => s.events.length || s.warnings.length);
+    assert.deepEqual(s.warnings, []);
+    assert.match(await s.end(), expected);
+  });
+}
+
 test("a lasting key outlasts its job", async (t) => {
   const [s, unique] = [new Scenario(t), { key: "order-7", until: "forgotten" }];
   await s.start(async (job) => [await s.step(job, "charge")], {}, { unique });

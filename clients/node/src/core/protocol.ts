@@ -25,6 +25,7 @@ export const MAX_DURATION_MS = 0xffff_ffff * 1000;
 export const EMPTY = Buffer.alloc(0);
 
 const MAX_KICKED_JOBS = 4096;
+const MAX_READ_SIGNALS_BYTES = 512 << 10;
 const MAGIC = Buffer.from("raftd-client\x01");
 
 // biome-ignore lint/suspicious/noExplicitAny: the position of a field determines its type
@@ -392,13 +393,26 @@ export const snooze = (job: Delivery, delayMs: number) => change(7, [job], delay
 /** For each name of a signal, the number of its values that a job has read. */
 export type ReadSignals = ReadonlyMap<string, number>;
 
+/** Omit counts that do not fit into a delete. Throws if a successor could then lose signals. */
+function fitReadSignals(read?: ReadSignals, puts: readonly Put[] = []): ReadSignals | null {
+  if (!read) return null;
+  const bytes = [...read.keys()].reduce((sum, name) => sum + Buffer.byteLength(name) + 8, 0);
+  if (bytes <= MAX_READ_SIGNALS_BYTES) return read;
+  if (!puts.some(({ unique }) => unique)) return null;
+  throw new errors.TooLarge(
+    `the job has read ${read.size.toLocaleString("en")} differently named signals, which are too ` +
+      "many to continue in a successor; use one mailbox for a series of values",
+  );
+}
+
 export function remove(
   jobs: readonly Delivery[],
   result: Result = EMPTY,
   read?: ReadSignals,
 ): Change {
   const [body, unsent] = typeof result === "string" ? [EMPTY, result] : [result, ""];
-  return unsent || read ? change(6, jobs, body, null, unsent, read ?? null) : change(6, jobs, body);
+  const counts = fitReadSignals(read);
+  return unsent || counts ? change(6, jobs, body, null, unsent, counts) : change(6, jobs, body);
 }
 
 /** With `stopMs`, a job stays reserved for that time after its limit, or until it is failed. */
@@ -431,7 +445,8 @@ export function removeAndPut(
   result: Result | undefined,
   read: ReadSignals,
 ): Change {
-  const last = typeof result === "string" ? [EMPTY, result, read] : [result ?? EMPTY, "", read];
+  const counts = fitReadSignals(read, puts);
+  const last = typeof result === "string" ? [EMPTY, result, counts] : [result ?? EMPTY, "", counts];
   const fields = () => [28, [job.id, job.token], puts.map((one) => put(one).fields()), ...last];
   const parse = ([tag, ids]: Fields) => (tag === 26 ? ids : []);
   const toError = (reply: Fields) =>
