@@ -227,6 +227,25 @@ test("a cancellation aborts the running step, and the next attempt cleans up", a
   assert.deepEqual([s.effects, s.warnings], [["charge", "pack", "refund"], []]);
 });
 
+for (const [ending, hang] of Object.entries({
+  throws: (signal) => sleep(DAY_MS, null, { signal }),
+  returns: (signal) => once(signal, "abort"),
+})) {
+  test(`a job cleans up if its first step ${ending} after a cancellation`, async (t) => {
+    const s = new Scenario(t);
+    await s.start(async (job) => {
+      await job
+        .step("hold", () => s.run("hold") && hang(job.signal))
+        .catch(() => job.cleanUp(() => s.step(job, "refund")));
+      await s.step(job, "ship");
+    });
+    await until(() => s.count("hold"));
+    await s.queue.cancel(s.id);
+    assert.equal((await s.queue.wait(s.id)).outcome, "cancelled");
+    assert.deepEqual([s.effects, s.warnings], [["hold", "refund"], []]);
+  });
+}
+
 test("an error after a clean-up is not retried", async (t) => {
   const s = new Scenario(t);
   await s.start(async (job) => {

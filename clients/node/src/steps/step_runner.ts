@@ -50,6 +50,9 @@ export class StepRunner {
     const startedAt = performance.now();
     const ending = await this.#call(step);
     step.pollAt = undefined;
+    // Only a job with a checkpoint cleans up, and this can be its first step.
+    const isCancelled = this.host.signal.reason?.reason === "cancelled";
+    if (isCancelled && !hasOwnRules(step) && !isOpen) await start();
     if ("thrown" in ending && !this.host.signal.aborted) return this.#failed(step, ending.thrown);
     if ("thrown" in ending) throw ending.thrown;
     this.host.signal.throwIfAborted(); // the step may have given up by returning
