@@ -110,7 +110,7 @@ function makePerformer(
         return wait(operation);
     }
   };
-  return { perform, reject() {} };
+  return { perform, reject() {}, cleanUp: (run) => run() };
 }
 
 function toRecord({ tube, jobs, headers }: Put): RecordedJob {

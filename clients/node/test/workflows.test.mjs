@@ -246,6 +246,47 @@ for (const [ending, hang] of Object.entries({
   });
 }
 
+for (const [name, join] of Object.entries({
+  "Promise.all": (branches) => Promise.all(branches),
+  "Promise.race": (branches) => Promise.race(branches),
+  "Promise.any": (branches) => Promise.any(branches),
+  "Promise.allSettled": (branches) => Promise.allSettled(branches),
+  "a catch that returns": (branches) => Promise.race(branches.map((each) => each.catch(() => {}))),
+})) {
+  test(`a cancellation passes ${name}, and each branch finishes its clean-up`, async (t) => {
+    const s = new Scenario(t);
+    const hold = (job, item, graceMs) =>
+      job
+        .sleep(item, DAY_MS)
+        .finally(() => job.cleanUp(() => job.sleep(`grace-${item}`, graceMs)))
+        .finally(() => s.step(job, `use-${item}`))
+        .finally(() => job.cleanUp(() => s.step(job, `free-${item}`)));
+    await s.start(async (job) => {
+      try {
+        await join([hold(job, "car", 0), hold(job, "room", 300)]);
+        await s.step(job, "ship");
+      } catch {
+        return await job.cleanUp(() => s.step(job, "refund"));
+      }
+    });
+    await until(() => s.events.includes("suspended"));
+    await s.queue.cancel(s.id);
+    assert.equal((await s.queue.wait(s.id)).outcome, "cancelled");
+    assert.deepEqual([s.effects.sort(), s.warnings], [["free-car", "free-room", "refund"], []]);
+  });
+}
+
+test("the loser of a race inside a clean-up does not delay the end", async (t) => {
+  const s = new Scenario(t);
+  await s.start(async (job) => {
+    const confirm = () => Promise.race([job.waitFor("confirmed"), job.sleep("timer", 0)]);
+    await job.waitFor("approval").finally(() => job.cleanUp(confirm));
+  });
+  await s.awaits("signal:approval");
+  await s.queue.cancel(s.id);
+  assert.equal((await s.queue.wait(s.id)).outcome, "cancelled");
+});
+
 test("an error after a clean-up is not retried", async (t) => {
   const s = new Scenario(t);
   await s.start(async (job) => {

@@ -64,6 +64,8 @@ export interface Performer {
   perform(operation: Operation): Promise<Buffer>;
   /** End the attempt with a mistake that every attempt would repeat, even if it is caught. */
   reject(mistake: DeadLetter, step: string): void;
+  /** Call the function of a clean-up, for whose end a cancelled job waits. */
+  cleanUp<T>(run: () => T): T | Promise<T>;
 }
 
 /** The part of a handler that is running. */
@@ -160,7 +162,8 @@ export class Calls {
   cleanUp<T>(run: () => T): Promise<Awaited<T>> {
     return this.#call(async (): Promise<Awaited<T>> => {
       if (typeof run !== "function") this.#reject("cleanUp() needs a function, not its result");
-      return await scopes.run({ ...this.#scope, owner: this, isCleanup: true }, run);
+      const scope = { ...this.#scope, owner: this, isCleanup: true };
+      return await this.performer.cleanUp(() => scopes.run(scope, run));
     });
   }
 

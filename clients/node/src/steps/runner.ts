@@ -82,6 +82,9 @@ export class Runner implements Performer {
   /** The reason for which no new work starts, and the ending of the handler. */
   #stop: Conclusion | undefined;
   #own: Ending | undefined;
+  /** The ending of a cancelled handler, until its other branches have cleaned up too. */
+  #deferred: Ending | undefined;
+  #runningCleanups = 0;
   /** The steps and children that have failed, or were open at the end, and need an `await`. */
   readonly #unfinished: Operation[] = [];
   #hasCleanedUp = false;
@@ -133,6 +136,16 @@ export class Runner implements Performer {
 
   reject(mistake: DeadLetter, step: string): void {
     this.#fail(mistake, step);
+  }
+
+  async cleanUp<T>(run: () => T): Promise<T> {
+    this.#runningCleanups++;
+    try {
+      return await run();
+    } finally {
+      this.#runningCleanups--;
+      this.#schedule();
+    }
   }
 
   #open(operation: Operation): void {
@@ -220,13 +233,27 @@ export class Runner implements Performer {
   /** The handler has returned or thrown. The steps that are running can still finish. */
   handlerEnded(ending: Ending): void {
     if (this.#phase === "ended") return;
-    this.#own = ending;
+    if (this.#endsAsCancelled(ending)) this.#deferred = ending;
+    else this.#acceptEnding(ending);
+    this.#schedule();
+  }
+
+  #endsAsCancelled(ending: Ending): boolean {
+    return this.host.reservation.needsCleanup && ("value" in ending || isCancelled(ending.thrown));
+  }
+
+  #acceptEnding(ending: Ending): void {
+    [this.#own, this.#deferred] = [ending, undefined];
     for (const operation of [...this.#journal.operations]) {
       this.#held.push(operation);
       this.#journal.withdraw(operation);
     }
     for (const operation of this.#held) this.#unfinished.push(operation);
-    this.#schedule();
+  }
+
+  /** Whether a branch is in a clean-up, or has yet to learn of the cancellation. */
+  get #isCleaningUp(): boolean {
+    return this.#runningCleanups > 0 || [...this.#callers.keys()].some((each) => !each.isCleanup);
   }
 
   // -- the actions --------------------------------------------------------------------------------
@@ -244,6 +271,7 @@ export class Runner implements Performer {
   #advance(): void {
     const { signal } = this.host;
     if (this.#phase === "loading") return;
+    if (this.#deferred && !this.#isCleaningUp) this.#acceptEnding(this.#deferred);
     if (this.#phase === "ended") {
       this.#unwind();
     } else if (this.#own || this.#stop || (signal.aborted && this.#callers.size)) {
@@ -403,7 +431,7 @@ export class Runner implements Performer {
       return { thrown: new DeadLetter(`the handler has returned without awaiting "${lost.name}"`) };
     }
     const { thrown } = own;
-    if (this.host.reservation.needsCleanup && isCancelled(thrown)) return { value: undefined };
+    if (this.#endsAsCancelled(own)) return { value: undefined };
     if (!this.#hasCleanedUp || kindOf(thrown) || findStepFailed(thrown)) return own;
     // A retry could continue after the clean-up, and ship an order that it has refunded.
     return { thrown: new DeadLetter(describe(thrown).message, { cause: thrown }) };
