@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { NotFound, StepFailed, TimedOut } from "raftd";
+import { Cancelled, NotFound, StepFailed, TimedOut } from "raftd";
 import { until } from "./cluster.mjs";
 import { DAY_MS, Scenario } from "./scenario.mjs";
 
@@ -286,6 +286,29 @@ test("the loser of a race inside a clean-up does not delay the end", async (t) =
   await s.queue.cancel(s.id);
   assert.equal((await s.queue.wait(s.id)).outcome, "cancelled");
 });
+
+for (const [ending, onError] of Object.entries({
+  throws: (error) => Promise.reject(error),
+  returns: (error) => (error instanceof Cancelled ? undefined : Promise.reject(error)),
+})) {
+  test(`a new step cannot hide the clean-up of a handler that ${ending}`, async (t) => {
+    const [s, newSteps] = [new Scenario(t), []];
+    const order = async (job) => {
+      for (const name of newSteps) await s.step(job, name);
+      await s.step(job, "charge");
+      await job.waitFor("approval").finally(() => job.cleanUp(() => s.step(job, "refund")));
+    };
+    await s.start((job) => order(job).catch(onError));
+    await s.awaits("signal:approval");
+    newSteps.push("audit");
+    await s.queue.cancel(s.id);
+    assert.match((await s.queue.wait(s.id)).error, /move new steps behind "charge"/);
+    newSteps.pop();
+    await s.queue.kickJob(s.id);
+    assert.equal((await s.queue.wait(s.id)).outcome, "cancelled");
+    assert.deepEqual(s.effects, ["charge", "refund"]);
+  });
+}
 
 test("an error after a clean-up is not retried", async (t) => {
   const s = new Scenario(t);

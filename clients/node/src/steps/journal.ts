@@ -73,6 +73,8 @@ export class Journal implements Facts {
   #overtakings = 0;
   #cancel: Ready | undefined;
   #hasRaisedCancel = false;
+  /** Whether a call that no earlier attempt has recorded precedes the cancellation. */
+  #hasNewCall = false;
   #joins = 0;
   #activeAt = 0;
 
@@ -99,6 +101,15 @@ export class Journal implements Facts {
 
   isOpen(operation: Operation): boolean {
     return this.#states.has(operation);
+  }
+
+  /** Return the last step or child before the cancellation, if a new call may have hidden it. */
+  findSkippedStep(): string | undefined {
+    if (!this.#hasNewCall) return undefined; // its branch is only slow, as behind a limiter
+    const last = this.checkpoints.stored
+      .slice(0, this.#cancel?.place ?? 0)
+      .findLast(({ kind }) => kind === "step" || kind === "child");
+    return last && this.unreached.has(toId(last)) ? last.name : undefined;
   }
 
   // -- events -------------------------------------------------------------------------------------
@@ -133,6 +144,9 @@ export class Journal implements Facts {
 
   called(operation: Operation, now: number): void {
     this.#activeAt = now;
+    if (!this.#hasRaisedCancel && !operation.isCleanup && isRecorded(operation)) {
+      this.#hasNewCall ||= !this.unreached.has(toId(operation));
+    }
     for (const key of [operation, operation.kind === "join" && operation.timer]) {
       if (key) this.#expected.delete(toId(key));
       if (key) this.unreached.delete(toId(key));
@@ -390,6 +404,11 @@ export class Journal implements Facts {
       if (watchers?.delete(operation) && !watchers.size) this.#watchers.delete(id);
     }
   }
+}
+
+/** Return whether an operation has a checkpoint of its own by the time its job is suspended. */
+function isRecorded(operation: Operation): boolean {
+  return "timeoutMs" in operation ? operation.timeoutMs !== Infinity : operation.kind !== "join";
 }
 
 /** Return the IDs of the keys that concern an operation. The use 0 stands for all uses. */

@@ -423,6 +423,8 @@ export class Runner implements Performer {
     const [own, stop] = [this.#own, this.#stop];
     if (stop && "thrown" in stop) return stop;
     if (!own) return stop ?? { thrown: this.host.signal.reason };
+    const skipped = this.#endsAsCancelled(own) && this.#journal.findSkippedStep();
+    if (skipped) return { thrown: new DeadLetter(explainSkippedCleanup(skipped)) };
     if ("value" in own) {
       const lost = this.#unfinished.find(
         ({ kind, isAwaited }) => !isAwaited && (kind === "step" || kind === "spawn"),
@@ -446,6 +448,13 @@ export class Runner implements Performer {
       this.#isUnwinding = false;
     });
   }
+}
+
+function explainSkippedCleanup(step: string): string {
+  return (
+    `the job was cancelled after "${step}", but the handler no longer gets that far, so it may ` +
+    `have missed a clean-up; move new steps behind "${step}" and replay the job, or delete it`
+  );
 }
 
 export function explainTimeLimit({ timeLimitMs }: protocol.Delivery): string {
