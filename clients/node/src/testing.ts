@@ -7,7 +7,11 @@ import { Job, type JobContext, type Untyped } from "./job.js";
 import { describeTry, isError } from "./outcomes.js";
 import { type JobOptions, type Payload, toJob } from "./puts.js";
 import { encode, type Performer } from "./steps/calls.js";
-import type { Operation, Wait } from "./steps/operations.js";
+import type { Operation, Step, Wait } from "./steps/operations.js";
+import { kindOf } from "./verdicts.js";
+
+/** A step that has snoozed this often counts as an endless wait. */
+const MAX_SNOOZES = 100;
 
 export interface MakeJobOptions<Tube>
   extends Pick<JobOptions, "priority" | "group" | "headers" | "parent"> {
@@ -76,6 +80,23 @@ function makePerformer(
     if (isError(value)) throw toError(describeTry(value));
     return encode(value, `stored.${name}`);
   };
+  const waitForOtherBranches = async () => {
+    await nextTurn();
+    for (let seen = -1; seen < callCount; await nextTurn()) seen = callCount;
+  };
+  const poll = async (step: Step) => {
+    for (let snoozes = 1; ; snoozes++) {
+      try {
+        return await step.run(undefined);
+      } catch (thrown) {
+        if (kindOf(thrown) !== "Snooze") throw thrown;
+        step.signal?.throwIfAborted();
+        if (snoozes < MAX_SNOOZES) continue;
+        await waitForOtherBranches();
+        throw thrown;
+      }
+    }
+  };
   const wait = async ({ kind, name, timeoutMs }: Wait) => {
     const values = kind === "mailbox" ? (stored.get(name) ?? []) : [stored.get(name)];
     const index = kind === "mailbox" ? (readCounts.get(name) ?? 0) : 0;
@@ -85,9 +106,8 @@ function makePerformer(
       return encode(values[index], `stored.${name}`);
     }
     // In a race, a value wins against a timeout, and a timeout against an endless wait.
-    await nextTurn();
-    if (timeoutMs !== Infinity) return encode(undefined);
-    for (let seen = -1; seen < callCount; await nextTurn()) seen = callCount;
+    if (timeoutMs !== Infinity) return nextTurn(encode(undefined));
+    await waitForOtherBranches();
     throw new Error(`the wait for "${name}" would never end; pass its value in the option stored`);
   };
   const perform = async (operation: Operation) => {
@@ -97,7 +117,7 @@ function makePerformer(
     if (isCancelled && !operation.isCleanup) throw new Cancelled();
     switch (operation.kind) {
       case "step":
-        if (!stored.has(name)) return operation.run(undefined);
+        if (!stored.has(name)) return poll(operation);
         return find(name, ({ error, kind }) => new StepFailed(name, error, kind));
       case "spawn":
         return encode(parent + spawned.push(toRecord(operation.put)));

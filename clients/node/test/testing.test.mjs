@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { Cancelled, ChildFailed, makeJob, StepFailed } from "raftd";
+import { Cancelled, ChildFailed, makeJob, Snooze, StepFailed } from "raftd";
 
 test("a job for a unit test has its options, and records what its handler does", () => {
   const fields = { tube: "mail", id: 7, attempt: 3, priority: 1, group: "g", headers: { a: "b" } };
@@ -63,6 +63,15 @@ test("a job for a unit test can have stored values and final failures", async ()
     job.step("ship", assert.fail),
     new StepFailed("ship", "Error: down", "Error"),
   );
+});
+
+test("a job for a unit test repeats a step that snoozes, but not endlessly", async () => {
+  const job = makeJob({ json: 1 });
+  const poll = (snoozes) =>
+    job.step("check", () => (snoozes-- > 0 ? new Snooze({ delayMs: 30_000 }) : "merged"));
+  const review = (snoozes) => Promise.race([poll(snoozes), job.sleep("deadline", 86_400_000)]);
+  assert.deepEqual([await review(3), await review(Infinity)], ["merged", undefined]);
+  await assert.rejects(poll(Infinity), Snooze);
 });
 
 test("progress is clamped", () => {
