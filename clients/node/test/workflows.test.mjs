@@ -133,6 +133,19 @@ test("a step with one attempt runs at most once, even if its worker stops", asyn
   assert.equal(s.count("charge"), 1);
 });
 
+test("a stopping worker uses no try of a step with several", async (t) => {
+  const s = new Scenario(t);
+  const run = (job) => s.run("export") && s.count("export") < 3 && once(job.signal, "abort");
+  const handler = (job) => job.step("export", () => run(job), { maxAttempts: 2 }).then(() => 7);
+  await s.start(handler);
+  for (const count of [1, 2]) {
+    await until(() => s.count("export") === count);
+    await s.worker.stop({ graceMs: 0 });
+    s.work(handler);
+  }
+  assert.equal(await s.end(), 7);
+});
+
 // -- mailboxes and lasting keys -------------------------------------------------------------------
 
 test("a mailbox keeps its values for a successor, and a withdrawn wait takes none", async (t) => {

@@ -56,6 +56,7 @@ class StepRunner:
         self._may_retry = may_retry
         self._running: dict[Operation, _Try] = {}
         self._watches_time_limit = False
+        self._follows_failure = store.job.attempts > 0
 
     def review(self, step: Operation) -> None:
         """Derive the state of a step without a result from its stored tries."""
@@ -70,7 +71,9 @@ class StepRunner:
         store, job, tries = self._store, self._store.job, read_tries(self._journal, step)
         if isinstance(step.error, Exception) and not isinstance(step.error, Snooze):
             store.warn(f"retrying {self._describe(step, step.error)}", step.error)
-        if tries.is_open and options.counts_crashes:
+        # A stopping worker hands its job back without a failure, and the try then begins again.
+        has_crashed = options.counts_crashes and self._follows_failure
+        if tries.is_open and (has_crashed or options.max_attempts == 1):
             await self._count_failure(step, StepInterrupted(), True, tries, options)
             return
         await store.save_unsaved()

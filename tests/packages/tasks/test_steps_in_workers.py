@@ -153,3 +153,36 @@ def test_task_that_gives_up_stores_no_step_and_puts_no_job(tmp_path, start, time
         assert [queue.peek(id).state for id in ids] == [state] * 2
         assert "step:export" not in [each.name for each in queue.checkpoints(ids[0])]
         assert queue.put("shop.probe", "") == ids[-1] + 1
+
+
+LONG_STEP = """
+import asyncio
+from raftd.tasks import App, step
+from tasks import note
+
+app = App("shop")
+
+async def export() -> None:
+    note("begun")
+    await asyncio.sleep(600)
+
+@app.task
+async def order(max_attempts: int) -> None:
+    await step.using(max_attempts=max_attempts, backoff=[0])("export", export)
+"""
+
+
+@pytest.mark.extended
+def test_only_a_crash_uses_a_try_unless_the_step_runs_at_most_once(tmp_path, start):
+    (tmp_path / "long_step.py").write_text(LONG_STEP)
+    with LocalCluster(tmp_path, 1) as cluster, Client(url(cluster)) as queue:
+        once, twice = (queue.put("shop.order", json={"max_attempts": n}) for n in (1, 2))
+        start.workers.url = url(cluster)
+        for begun, stop in enumerate([signal.SIGTERM] * 2 + [signal.SIGKILL] * 2, 2):
+            process = start.workers.start_app("long_step:app", "-j", "2", "--grace", "0")
+            start.workers.wait_for("begun", begun)
+            assert begun == 2 or "StepInterrupted" in queue.wait(once, 20).error
+            process.send_signal(stop)
+            process.wait(20)
+        start.workers.start_app("long_step:app")
+        assert "StepInterrupted" in queue.wait(twice, 20).error

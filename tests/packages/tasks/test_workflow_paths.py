@@ -80,7 +80,10 @@ class Attempt:
             run.problems.append(f"the stored step {call} has run again")
         if statement["max_attempts"] and run.runs[call] > statement["max_attempts"]:
             run.problems.append(f"step {call} has run too often")
-        await asyncio.sleep(statement["ms"] / 1000)
+        try:
+            await asyncio.sleep(statement["ms"] / 1000)
+        finally:  # a try that the job's cancellation interrupts begins again
+            run.runs[call] -= current_job().cancelled and statement["max_attempts"] != 1
         if run.runs[call] <= statement["fails"]:
             raise ConnectionError(f"{call} is down")
         return call

@@ -28,20 +28,25 @@ export interface StepHost extends StoreHost {
 export class StepRunner {
   /** The last try that has failed in this attempt. */
   lastFailed: Step | undefined;
+  readonly #followsFailure: boolean;
 
   constructor(
     private readonly host: StepHost,
     private readonly journal: Journal,
     private readonly store: Store,
-  ) {}
+  ) {
+    this.#followsFailure = host.attempt > 1;
+  }
 
   /** Try a step, and store the outcome. Rejects with an error that ends the attempt. */
   async run(step: Step): Promise<void> {
     const { next, isOpen, isPolling } = countTries(this.journal.checkpoints, step);
     const start = () => this.store.save(toName("start", step, next), protocol.EMPTY);
     if (hasOwnRules(step)) {
-      if (isOpen) return this.#countFailure(step, INTERRUPTED);
-      if (!isPolling) await start();
+      // A stopping worker hands its job back without a failure, and the try then begins again.
+      const hasFailed = this.#followsFailure || step.options.maxAttempts === 1;
+      if (isOpen && hasFailed) return this.#countFailure(step, INTERRUPTED);
+      if (!isOpen && !isPolling) await start();
     } else if (this.host.attempt > 1 && !isOpen && !isPolling) {
       await start().catch(() => {}); // it only lets the timeline name the step of a crash
     }
