@@ -1,6 +1,6 @@
 """Backups, and the verification and recovery of data directories.
 
-A backup is a snapshot followed by its body files. A running node serves one as it is; for a stopped
+A backup is a snapshot followed by its body files. A running node serves its own; for a stopped
 node, the log is replayed into a new snapshot. Restoring a backup and recovering from the loss of a
 majority end in the same way: the state becomes the first snapshot of a new cluster with one member.
 
@@ -8,6 +8,7 @@ Invariants:
 
 - A backup or a new data directory gets its final name only after it is durable and verified.
 - A job is left out only if no intact copy of its body is found, and never without a warning.
+- A backup contains no job that is not in its state (`node/snapshots/dead_space.py`).
 - Rotation never removes the newest complete backup.
 - A new cluster has a new id, so nodes of the old cluster cannot join it. If the clock is correct,
   its job ids and tokens exceed all that the old cluster has issued.

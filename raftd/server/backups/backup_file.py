@@ -1,12 +1,14 @@
 """The format of a backup: writing, verifying and reading the file.
 
-A backup is an ordinary snapshot file, followed by the body files that its metadata lists.
+A backup is an ordinary snapshot file, followed by the body files that its metadata lists. Their
+dead space is blanked.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from zlib import crc32
 
@@ -14,7 +16,8 @@ from raftd.common.errors import CorruptionError
 from raftd.common.new_files import check_does_not_exist
 from raftd.common.system import files
 from raftd.server.backups.encryption import EncryptedFiles, encrypt
-from raftd.server.storage.bodies import BodyFile
+from raftd.server.node.snapshots.dead_space import DeadSpace
+from raftd.server.storage.bodies import BodyFile, Read
 from raftd.server.storage.filesystem import FileSystem, RealFileSystem
 from raftd.server.storage.snapshots import Meta, SnapshotReader
 
@@ -30,11 +33,21 @@ class DamagedBodyFiles(CorruptionError):
         self.numbers = numbers
 
 
-def read_body_file(fs: FileSystem, path: str, file: BodyFile, start: int = 0) -> Iterator[bytes]:
-    """Yield a body file that begins at `start` of `path`. Raises CorruptionError at the end."""
-    crc, end = 0, start + file.size_bytes
-    for offset in range(start, end, COPY_BYTES):
-        data = fs.read_at(path, offset, min(COPY_BYTES, end - offset))
+def read_body_file(
+    fs: FileSystem, path: str, file: BodyFile, start: int = 0, dead_space: DeadSpace | None = None
+) -> Iterator[bytes]:
+    """Yield a body file that begins at `start` of `path`. Raises CorruptionError at the end.
+
+    `dead_space` is blanked.
+    """
+
+    def read_stored(offset: int, size: int) -> bytes:
+        return fs.read_at(path, start + offset, size)
+
+    read: Read = partial(dead_space.read_blanked, file, read_stored) if dead_space else read_stored
+    crc = 0
+    for offset in range(0, file.size_bytes, COPY_BYTES):
+        data = read(offset, min(COPY_BYTES, file.size_bytes - offset))
         crc = crc32(data, crc)
         yield data
     if crc != file.crc:

@@ -24,6 +24,7 @@ from raftd.server.backups.saved_state import SavedState
 from raftd.server.backups.scratch_files import ScratchFiles
 from raftd.server.backups.served_backup import SERVED_PATH, BackupSource, ServedBackup, ServedState
 from raftd.server.jobs.snapshot.write import dump
+from raftd.server.node.snapshots.dead_space import DeadSpace
 from raftd.server.storage.bodies import body_path
 from raftd.server.storage.filesystem import RealFileSystem
 from raftd.server.storage.inspect import read_log
@@ -105,7 +106,7 @@ def _back_up_again(
             for file in state.old_files:
                 progress(start := state.starts[file.number], served.size(SERVED_PATH))
                 yield from read_body_file(served, SERVED_PATH, file, start)
-            yield from _take_new_files(state, scratch, parent)
+            yield from _take_new_files(state, scratch, parent, state.find_dead_space())
 
         return Backup(write_backup(path, parts(), passphrase), not state.missing_ids)
 
@@ -130,16 +131,21 @@ def back_up_directory(
         # The state is loaded lazily, after the key derivation has released its 128 MiB.
         def parts() -> Iterator[bytes]:
             yield from encode(state.load(drops_damaged_jobs, warn), dump(state.machine))
+            dead_space = state.find_dead_space()
             for file in state.old_files:
-                yield from read_body_file(fs, body_path(f"{directory}/bodies", file.number), file)
-            yield from _take_new_files(state, scratch, parent)
+                source = body_path(f"{directory}/bodies", file.number)
+                yield from read_body_file(fs, source, file, dead_space=dead_space)
+            yield from _take_new_files(state, scratch, parent, dead_space)
 
         meta = write_backup(path, parts(), passphrase)
         return Backup(meta, not state.missing_ids and not (log.loss and drops_damaged_jobs))
 
 
-def _take_new_files(state: SavedState, scratch: ScratchFiles, directory: str) -> Iterator[bytes]:
+def _take_new_files(
+    state: SavedState, scratch: ScratchFiles, directory: str, dead_space: DeadSpace
+) -> Iterator[bytes]:
     """Yield the new body files of `state`, and remove each to free its space."""
     for file in state.new_files:
-        yield from read_body_file(scratch, body_path(directory, file.number), file)
-        scratch.remove(body_path(directory, file.number))
+        path = body_path(directory, file.number)
+        yield from read_body_file(scratch, path, file, dead_space=dead_space)
+        scratch.remove(path)

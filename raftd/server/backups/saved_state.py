@@ -18,6 +18,8 @@ from raftd.server.jobs.capacity import framework_results
 from raftd.server.jobs.machine import StateMachine
 from raftd.server.jobs.model.job import JobState, StoredBody
 from raftd.server.jobs.tracking.departures import Departure
+from raftd.server.node.bodies.file_rewrite import find_stored_jobs
+from raftd.server.node.snapshots.dead_space import DeadSpace
 from raftd.server.storage.bodies import BodyFile, BodyFileWriter, body_path
 from raftd.server.storage.filesystem import FileSystem
 
@@ -43,6 +45,14 @@ class SavedState(ABC):
     @abstractmethod
     def _read_body(self, id: int, body: StoredBody) -> bytes | None:
         """Return the body of job `id`, or None if it has no intact copy."""
+
+    def find_dead_space(self) -> DeadSpace:
+        """Return the dead space in the old and new body files of the loaded state."""
+        dead_space = DeadSpace()
+        for number in self.machine.bodies.files:
+            for _, body in find_stored_jobs(self.machine, number):
+                dead_space.add_body(number, body.offset, body.size_bytes)
+        return dead_space
 
     def _write_resident(self, machine: StateMachine) -> None:
         """Move the large bodies to a new file if they have accumulated, as a node does."""

@@ -33,6 +33,9 @@ from raftd.server.storage.filesystem import (
 
 _T = TypeVar("_T")
 
+#: Returns the bytes of a file at an offset, with the given size.
+Read = Callable[[int, int], bytes]
+
 BODIES_SUFFIX = ".bodies"
 _MARK_SUFFIX = ".damaged"
 _VERIFY_BYTES = 1 << 20

@@ -36,6 +36,7 @@ from raftd.raft.ready import NO_BASE, Base
 from raftd.server.storage.bodies import (
     BodyFile,
     BodyFiles,
+    Read,
     body_path,
     is_intact,
     read_around_bad_sectors,
@@ -248,6 +249,8 @@ def find_newest(fs: FileSystem, directory: str) -> FoundSnapshot:
 
 
 Done = Callable[[BaseException | None], None]
+#: Returns the bytes to send for an offset and a size in a body file. It runs in another thread.
+BodyFilter = Callable[[BodyFile, Read, int, int], bytes]
 
 
 class SnapshotWriter(Protocol):
@@ -469,18 +472,51 @@ class Snapshots:
 
     # -- reads for followers and backups ------------------------------------------------------
 
+    def find_parts(self, snapshot: Snapshot) -> SnapshotParts | None:
+        """Return the positions of a snapshot's files, or None if it has been removed."""
+        return self._parts.get(snapshot)
+
+    def read_pieces(
+        self, snapshot: Snapshot, on_piece: Callable[[bytes], None], done: Callable[[bool], None]
+    ) -> None:
+        """Pass each piece to `on_piece`, then call `done` with whether all could be read."""
+
+        def read() -> Iterator[bytes]:
+            yield from SnapshotReader(self._fs, self._path(snapshot)).pieces()
+
+        def piece_read(piece: bytes | None) -> None:
+            if piece is None:
+                done(True)
+                return
+            on_piece(piece)
+            run_operation(self._worker, read_next, piece_read, failed)
+
+        def failed(error: BaseException) -> None:
+            if snapshot in self._parts:
+                self.verify(snapshot, lambda: done(False))  # records any damage
+            else:
+                done(False)
+
+        pieces = read()
+
+        def read_next() -> bytes | None:
+            return next(pieces, None)
+
+        run_operation(self._worker, read_next, piece_read, failed)
+
     def fetch(
         self,
         snapshot: Snapshot,
         offset: int,
         done: Callable[[bytes], None],
         includes_damaged: bool = True,
+        read_through: BodyFilter | None = None,
     ) -> None:
         """Read a chunk and call `done` with it. A chunk does not extend beyond its file.
 
         The chunk is empty if the snapshot is removed or damaged, after a temporary error, and for a
         damaged body file unless `includes_damaged` is true. A file is verified each time before it
-        is sent, so that this node repairs its own damage.
+        is sent, so that this node repairs its own damage. Body files pass `read_through`.
         """
         parts = self._parts.get(snapshot)
         if parts is None or snapshot in self.damaged:
@@ -488,7 +524,7 @@ class Snapshots:
             return
         file, start = parts.find(offset)
         if file is not None:
-            self._fetch_bodies(file, offset - start, done, includes_damaged)
+            self._fetch_bodies(file, offset - start, done, includes_damaged, read_through)
             return
         if snapshot not in self._verified:
             self.verify(snapshot, lambda: None)  # the worker finishes this before the read
@@ -508,17 +544,25 @@ class Snapshots:
         self._run(read, finished)
 
     def _fetch_bodies(
-        self, file: BodyFile, offset: int, done: Callable[[bytes], None], includes_damaged: bool
+        self,
+        file: BodyFile,
+        offset: int,
+        done: Callable[[bytes], None],
+        includes_damaged: bool,
+        read_through: BodyFilter | None,
     ) -> None:
         fs, bodies, number = self._fs, self._bodies, file.number
         path = body_path(bodies.directory, number)
         size = min(self._chunk_bytes, file.size_bytes - offset)
         should_verify = number not in self._verified and number not in bodies.damaged
+        read_part: Read = partial(read_padded, fs.read_at, path)
+        if read_through is not None:
+            read_part = partial(read_through, file, read_part)
 
         def read() -> tuple[bytes, bool]:
             try:
                 is_damaged = should_verify and not is_intact(fs, path, file)
-                return read_padded(fs.read_at, path, offset, size), is_damaged
+                return read_part(offset, size), is_damaged
             except (OSError, MemoryError):  # the receiver asks again
                 return b"", False
 

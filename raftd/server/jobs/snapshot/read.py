@@ -29,6 +29,7 @@ from raftd.server.jobs.model.job import (
     Job,
     JobState,
     Keeping,
+    StoredBody,
     share_number,
 )
 from raftd.server.jobs.model.policy_record import PolicyRecord
@@ -69,6 +70,13 @@ def load(
     for piece in pieces:
         loader.feed(piece)
     return loader.finish()
+
+
+def list_stored_bodies(piece: bytes) -> list[StoredBody]:
+    """Return the locations of the bodies in files to which an intact piece refers."""
+    decoded = p.decode(piece)
+    rows = decoded.rows if isinstance(decoded, p.JobsPiece) else ()
+    return [row.body for row in rows if isinstance(row.body, StoredBody)]
 
 
 class Loader:

@@ -1,6 +1,7 @@
 """The snapshots from which clients download backups.
 
 A backup is an ordinary snapshot whose files are kept for as long as a client keeps reading them.
+Its body files are sent without the bodies of removed jobs (`dead_space.py`).
 """
 
 from __future__ import annotations
@@ -10,6 +11,8 @@ from functools import partial
 from math import inf
 
 from raftd.raft.messages import Snapshot
+from raftd.server.jobs.snapshot.read import list_stored_bodies
+from raftd.server.node.snapshots.dead_space import DeadSpace
 from raftd.server.node.snapshots.disk_space import DiskSpaceMonitor
 from raftd.server.node.state import NodeState
 
@@ -36,6 +39,8 @@ class Backups:
         self._waiting: list[tuple[int, OnBackup]] = []
         #: The tick until which each snapshot is kept.
         self._kept: dict[Snapshot, int] = {}
+        #: The dead space of the kept snapshots whose body files have been requested.
+        self._dead_space: dict[Snapshot, DeadSpace] = {}
         self._next_tick = 0
         #: The time on the node's clock at which the last download completed, or None.
         self._completed_s: float | None = None
@@ -57,6 +62,9 @@ class Backups:
         tick = inf if self._space.is_low else self._node.raft.tick_count
         before = len(self._kept)
         self._kept = {held: until for held, until in self._kept.items() if until > tick}
+        if self._dead_space:
+            found = self._dead_space.items()
+            self._dead_space = {held: space for held, space in found if held in self._kept}
         return len(self._kept) < before
 
     def request(self, index: int, done: OnBackup) -> None:
@@ -136,5 +144,31 @@ class Backups:
                 self._completed_s = self._node.environment.clock.seconds()
             done(data)
 
-        self._files.fetch(snapshot, offset, chunk_read, includes_damaged)
+        def fetch(dead_space: DeadSpace | None) -> None:
+            blank = dead_space.read_blanked if dead_space is not None else None
+            self._files.fetch(snapshot, offset, chunk_read, includes_damaged, blank)
+
+        parts = self._files.find_parts(snapshot)
+        if parts is None or offset < parts.state_bytes or snapshot in self._dead_space:
+            fetch(self._dead_space.get(snapshot))
+        else:
+            self._find_dead_space(snapshot, fetch, partial(done, b""))
         return True
+
+    def _find_dead_space(
+        self, snapshot: Snapshot, done: Callable[[DeadSpace], None], on_error: Callable[[], None]
+    ) -> None:
+        """Read the locations of the bodies from `snapshot`, because the state has changed since."""
+        dead_space = DeadSpace()
+
+        def piece_read(piece: bytes) -> None:
+            for body in list_stored_bodies(piece):
+                dead_space.add_body(body.file, body.offset, body.size_bytes)
+
+        def finished(is_complete: bool) -> None:
+            if is_complete:
+                done(self._dead_space.setdefault(snapshot, dead_space))
+            else:
+                on_error()
+
+        self._files.read_pieces(snapshot, piece_read, finished)

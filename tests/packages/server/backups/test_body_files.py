@@ -18,6 +18,7 @@ from raftd.server.backups.recover import create_new_cluster
 from raftd.server.backups.restore import restore
 from raftd.server.backups.scratch_files import ScratchFiles
 from raftd.server.jobs.model.job import JobState
+from raftd.server.jobs.snapshot.read import load
 from raftd.server.storage.filesystem import RealFileSystem
 from raftd.server.storage.snapshots import SnapshotReader
 from raftd.testing.local_cluster import free_ports
@@ -33,7 +34,7 @@ from tests.packages.server.backups.harness import (
     write_entries,
     write_jobs,
 )
-from tests.packages.server.jobs.harness import NOW
+from tests.packages.server.jobs.harness import NOW, put
 from tests.support.levels import BODY_FILES_LEVEL
 
 #: Number of jobs in a body file.
@@ -200,6 +201,26 @@ def test_rescue_that_drops_jobs_does_not_replace_the_last_complete_backup(data, 
     assert invoke(*command, "--drop-damaged-jobs").exit_code == 0
     names = sorted(os.listdir(tmp_path / "backups"))
     assert [name.endswith(".incomplete.raftd") for name in names] == [False, True]
+
+
+def test_backup_contains_no_job_that_was_deleted_from_an_old_or_a_new_file(data, tmp_path):
+    (snapshot,) = data.glob("1/snap/*")
+    last_id = load(SnapshotReader(RealFileSystem(), str(snapshot)).pieces()).last_id
+    added = {id: body(id) for id in range(last_id + 1, last_id + 1 + FILE_JOBS)}
+    deleted = [3, 10, 11, 23, last_id + 2]
+    commands = [*(put(body=each) for each in added.values()), *(c.Delete(1, id) for id in deleted)]
+    batches = (c.Batch(1, 1, seq, [command]) for seq, command in enumerate(commands, 1))
+    entries = [
+        Entry(1, index, NOW, EntryKind.BATCH, c.encode_payload(payload))
+        for index, payload in enumerate([c.OpenGateway(1, 1), *batches], len(JOBS) + 4)
+    ]
+    write_entries(data / "1", [entries])
+    backup, new = tmp_path / "backup", tmp_path / "new"
+    back_up_directory(str(data / "1"), str(backup), pytest.fail)
+    assert [id for id in deleted if body(id)[:16] in backup.read_bytes()] == []
+    restore(str(backup), str(new / "1"), 1, None, free_address(), lambda *_: None)
+    assert read_jobs(new) == {id: body(id) for id in JOBS | added if id not in deleted}
+    assert invoke("log", "verify", "--data", new).exit_code == 0
 
 
 def test_damage_in_the_body_of_a_deleted_job_loses_nothing(data):

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from zlib import crc32
+
 from raftd.common.limits import Limits
 from raftd.lab.sim.cluster import SimCluster
+from raftd.server.backups.backup_file import locate_body_files
 from raftd.server.jobs.snapshot.read import load
 from raftd.server.storage.snapshots import SnapshotReader
+from tests.packages.server.node.bodies.harness import body, delete, with_backlog
 from tests.packages.server.node.harness import Client
 from tests.packages.server.node.snapshots.harness import Asked, filled, read
 
@@ -28,6 +32,25 @@ def test_backup_contains_all_entries_applied_before_request():
     machine = load(reader.pieces())
     assert machine.digest() == cluster[2].machine.digest()
     assert reader.meta.index == snapshot.index
+
+
+def test_backup_contains_the_bodies_of_its_state_and_no_others():
+    cluster = with_backlog(40, nodes=1, backup_ticks=1)
+    deleted = [2, 10, 11, 25, 40]
+    delete(cluster, deleted)
+    asked = Asked(cluster, 1)
+    assert cluster.run(1_000, lambda: bool(asked.answers))
+    [(snapshot, _)] = asked.answers
+    delete(cluster, [3, 26])
+    data = read(cluster, 1, snapshot)
+    assert [id for id in range(1, 41) if body(id) not in data] == deleted
+    assert [id for id in deleted if body(id)[:16] in data] == []
+    disk = cluster.disks[1]
+    disk.open("backup").write(0, data)
+    files = list(locate_body_files(disk, "backup", SnapshotReader(disk, "backup").meta))
+    assert files
+    for file, start in files:
+        assert crc32(data[start : start + file.size_bytes]) == file.crc
 
 
 def test_simultaneous_backups_share_snapshot():
