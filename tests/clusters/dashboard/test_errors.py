@@ -141,3 +141,19 @@ def test_history_can_cover_a_week(cluster, queue, open_page):
     page.route("**/series?span=1w", lambda route: route.fulfill(json=week))
     press(page, "1 week")
     page.locator(".chart", has_text="Running time").get_by_text("7 d ago").wait_for()
+
+
+def test_confirmation_states_each_message_of_a_kind(cluster, queue, open_page):
+    traceback = (
+        'Traceback (most recent call last):\n  File "pay.py", line 8, in pay\n    rates[c]\n'
+    )
+    queue.set_policy("rates", {"max_attempts": 1})
+    for currency in ("USD", "USD", "GBP"):
+        queue.put("rates", "x")
+        queue.reserve("rates").fail(f"KeyError: '{currency}'", traceback=traceback)
+    page = open_page(get_origin(cluster, 1), "#/tube/rates")
+    assert page.locator(".error-title").inner_text() == "KeyError: …"
+    press(page, "Delete them …")
+    page.get_by_role("heading", name="Delete 3 jobs?").wait_for()
+    messages = page.locator("dialog .excerpt").all_inner_texts()
+    assert messages == ["2 jobs: KeyError: 'USD'", "1 job: KeyError: 'GBP'"]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from hashlib import blake2b
+from itertools import takewhile
 from typing import NamedTuple
 
 from raftd.common.limits import ERROR_KIND_LENGTH, MAX_FAILED_ATTEMPT_LENGTH
@@ -42,6 +43,15 @@ def classify(error: str, traceback: str) -> Classification:
     key = f"{name or title}\n{_mask(place)}\n{_mask(statement)}" if place else title
     id = blake2b(key.encode(), digest_size=ERROR_KIND_LENGTH // 2).hexdigest()
     return Classification(id, title, place)
+
+
+def merge_titles(first: str, second: str) -> str:
+    """Return a title that is true of two errors of one kind: their common words, and "…"."""
+    if first == second:
+        return first
+    pairs = zip(first.split(" "), second.split(" "), strict=False)
+    common = " ".join(word for word, _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
+    return f"{common or first.partition(':')[0] + ':'} …"
 
 
 def _mask(text: str) -> str:

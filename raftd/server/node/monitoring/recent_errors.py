@@ -7,7 +7,7 @@ from collections import OrderedDict
 from msgspec import Struct
 
 from raftd.common.limits import MAX_ERROR_LENGTH, MAX_TRACEBACK_LENGTH
-from raftd.server.jobs.tracking.error_kinds import classify
+from raftd.server.jobs.tracking.error_kinds import classify, merge_titles
 
 #: The maximum number of kinds in a tube, and in all tubes (up to 12 MB). The kind whose last
 #: failure is the oldest is removed.
@@ -84,11 +84,12 @@ class RecentErrors:
         id, title, place = classify(error, traceback)
         kind = self.kinds.get((tube, id))
         if kind is None:
-            self._insert(kind := ErrorKind(tube, id, now_ms))
+            self._insert(kind := ErrorKind(tube, id, now_ms, title=title))
         self.kinds.move_to_end((tube, id))
         kind.count += 1
         kind.deleted += is_deleted
-        kind.last_ms, kind.title, kind.place, kind.job = now_ms, title, place, job
+        kind.title = merge_titles(kind.title, title)
+        kind.last_ms, kind.place, kind.job = now_ms, place, job
         kind.error = error.encode()[:MAX_ERROR_LENGTH]
         kind.traceback = traceback.encode()[-MAX_TRACEBACK_LENGTH:]
         if task and (task in kind.tasks or len(kind.tasks) < MAX_TASKS):

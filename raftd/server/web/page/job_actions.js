@@ -4,7 +4,7 @@ import { call, path } from "./api.js";
 import { isAllowed, openDialog, submitDialog, update } from "./app.js";
 import { count, plural } from "./format.js";
 import { h } from "./h.js";
-import { button, isReserved } from "./parts.js";
+import { button, excerpt, isReserved } from "./parts.js";
 import { continueSearch, describeSearch, newSearch } from "./search.js";
 import { isResultTube } from "./tasks.js";
 
@@ -54,7 +54,7 @@ const ACTIONS = {
 const VERBS = Object.keys(ACTIONS);
 
 // Return a button for each of the actions that applies to some of the jobs.
-function actionButtons(verbs, jobs, label, selection) {
+function actionButtons(verbs, jobs, label, search) {
   const rights = new Map();
   const canManage = ({ tube }) => {
     if (!rights.has(tube)) rights.set(tube, isAllowed("manage", tube));
@@ -63,7 +63,7 @@ function actionButtons(verbs, jobs, label, selection) {
   return verbs.map((verb) => {
     const { accepts, isDangerous } = ACTIONS[verb];
     const accepted = jobs.filter((job) => accepts(job) && canManage(job));
-    const ask = () => confirmAction(verb, accepted, selection);
+    const ask = () => confirmAction(verb, accepted, search);
     const props = { key: verb, class: isDangerous ? "dangerous" : null };
     return accepted.length > 0 && button(`${label(verb, accepted.length)} …`, ask, props);
   });
@@ -78,7 +78,7 @@ export function rowButtons(job) {
 
 export function matchButtons(search) {
   const label = (verb, total) => `${verb} ${plural(total, "job")}`;
-  const buttons = actionButtons(VERBS, search.matches, label, describeSearch(search));
+  const buttons = actionButtons(VERBS, search.matches, label, search);
   return buttons.some(Boolean) && h("p", { key: "actions", class: "buttons" }, buttons);
 }
 
@@ -108,20 +108,35 @@ function findAndConfirm(verb, tube, kind) {
       const isAccepted = (job) => ACTIONS[verb].accepts(job) && isAllowed("manage", job.tube);
       const jobs = search.matches.filter(isAccepted);
       if (!jobs.length) return "The jobs are reserved, or you cannot manage their tube.";
-      confirmAction(verb, jobs, describeSearch(search));
+      confirmAction(verb, jobs, search);
       return null;
     },
   });
   submitDialog();
 }
 
-// `selection` describes the search that has found the jobs, if any.
-function confirmAction(verb, jobs, selection) {
+// One kind of error can have several messages, and its title covers only recent failures.
+function listErrors({ errors, matches }) {
+  const others = matches.length - [...errors.values()].reduce((sum, jobs) => sum + jobs, 0);
+  return errors.size > 0 && [
+    [...errors].map(([error, jobs]) => (
+      excerpt(`${plural(jobs, "job")}: ${error}`, { class: "excerpt code" })
+    )),
+    others > 0 && h("span", { class: "line" }, `and ${plural(others, "other job")}`),
+  ];
+}
+
+// `search` has found the jobs, unless the action is for a single job.
+function confirmAction(verb, jobs, search) {
   const action = ACTIONS[verb];
-  const subject = selection ? plural(jobs.length, "job") : `job ${jobs[0].id}`;
+  const subject = search ? plural(jobs.length, "job") : `job ${jobs[0].id}`;
   openDialog({
     title: `${verb} ${subject}?`,
-    text: [selection && `Selected: ${selection}. `, action.text],
+    text: [
+      search && `Selected: ${describeSearch(search)}. `,
+      search?.filter.kind && h("span", { class: "messages" }, listErrors(search)),
+      action.text,
+    ],
     verb: `${verb} ${subject}`,
     closeText: "Back",
     isDangerous: action.isDangerous,

@@ -9,19 +9,23 @@ export const BODY_BYTES = 1024;
 const JOBS_PER_STEP = 200;
 // The number of matches that are kept with all their fields.
 export const MAX_LISTED = 1000;
+// The number of different errors that a search counts.
+const MAX_ERRORS = 5;
 
 export function bodyStart(job) {
   const task = job.body && describeTask(job.body, job.size_bytes > BODY_BYTES);
   return bodyExcerpt(task ? { body: task } : job);
 }
 
-// `jobs`: the first matches. `matches`: the fields that actions need, for all matches.
+// `jobs`: the first matches. `matches`: the fields that actions need, for all matches. `errors`: the
+// number of matches by their last error, for the first errors.
 export const newSearch = (name, jobState, filter) => ({
   name,
   jobState,
   filter,
   jobs: [],
   matches: [],
+  errors: new Map(),
   after: 0,
   steps: 0,
   isDone: false,
@@ -46,9 +50,16 @@ export async function continueSearch(search, isWanted, onStep) {
       const { id, tube, state, cancelled, death } = job;
       search.matches.push({ id, tube, state, cancelled, death: death && { tube: death.tube } });
       if (search.jobs.length < MAX_LISTED) search.jobs.push(job);
+      countError(search.errors, job.error);
     }
     Object.assign(search, { after: step.after, steps: search.steps + 1, isDone: !step.more });
     onStep();
+  }
+}
+
+function countError(errors, error) {
+  if (error && (errors.has(error) || errors.size < MAX_ERRORS)) {
+    errors.set(error, (errors.get(error) ?? 0) + 1);
   }
 }
 
@@ -62,7 +73,7 @@ export function describeSearch({ jobState, filter, isDone }) {
   const { body, error, header, group, parent, origin, from, before, kind } = filter;
   const parts = [
     jobState === "all" ? "jobs in any state" : `${jobState} jobs`,
-    kind && `with the error “${kind.title}”`,
+    kind && `with an error of the kind “${kind.title}”`,
     body && `with “${body}” in the body`,
     error && `with “${error}” in the error`,
     header && `with the header “${header}”`,

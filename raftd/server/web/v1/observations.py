@@ -59,10 +59,11 @@ class SeriesView(Struct):
 class ErrorKindView(Struct):
     """The failed attempts with one kind of error.
 
-    `title`: the error without numbers and ids. `place`: the file and function that raised it, or
-    empty. `recent`: the failures in the last five minutes. `tasks`: the failures by task name, for
-    up to five names. `job`, `error` and `traceback` belong to the last failure. `deleted`: the
-    failures whose job a framework has deleted, so that it cannot be replayed.
+    `title`: the error without numbers and ids, up to the first word that varies. `place`: the file
+    and function that raised it, or empty. `recent`: the failures in the last five minutes. `tasks`:
+    the failures by task name, for up to five names. `job`, `error` and `traceback` belong to the
+    last failure. `deleted`: the failures whose job a framework has deleted, so that it cannot be
+    replayed.
     """
 
     id: s.ErrorKindId

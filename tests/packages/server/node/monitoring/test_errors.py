@@ -70,6 +70,21 @@ def test_kinds_have_counts_times_tasks_and_a_sample():
     assert queue.observations.errors.find("mail", 8 * 86_400_000) == []
 
 
+@pytest.mark.parametrize(
+    ("messages", "title"),
+    [
+        (["KeyError: 'USD'", "KeyError: 'GBP'", "KeyError: 'GBP'"], "KeyError: …"),
+        (["Declined: card is old", "Declined: card is new"], "Declined: card is …"),
+        (["Declined", "Declined: stolen", "Declined"], "Declined: …"),
+    ],
+)
+def test_title_is_true_of_all_failures_of_its_kind(messages, title):
+    errors = RecentErrors()
+    for message in messages:
+        errors.add("mail", 1, "", message, format_traceback(), 0)
+    assert [kind.title for kind in errors.find("mail", 0)] == [title]
+
+
 def test_number_of_kinds_is_bounded():
     errors = RecentErrors()
     for number in range(2 * MAX_KINDS_PER_TUBE):
