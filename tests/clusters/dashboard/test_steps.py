@@ -88,3 +88,22 @@ def test_concurrent_waits_and_a_remedy_are_shown(cluster, queue, open_page):
     run(app)
     page.get_by_text(f"raftd signal {id} paid VALUE --replace && raftd replay {id}").wait_for()
     assert find_violations(page) == []
+
+
+def test_signal_keeps_large_numbers(cluster, queue, open_page):
+    app = App("exact", url=url(cluster))
+    received = []
+
+    @app.task
+    def order() -> None:
+        received.append(Signal("paid", dict[str, int]).wait_sync())
+
+    id = order.put_sync().id
+    run(app)
+    page = open_page(get_origin(cluster, 2), f"#/job/{id}")
+    press(page, "Send signal …")
+    page.get_by_label("Value (JSON)").fill('{"ref": 1234567890123456789}')
+    confirm(page, "Send signal")
+    page.get_by_role("region", name="Steps").get_by_text("received").wait_for()
+    run(app)
+    assert received == [{"ref": 1234567890123456789}]

@@ -20,6 +20,7 @@ export const useSecret = (text) => localStorage.setItem(SECRET, text);
 // The node replies within five seconds unless it hangs.
 const REPLY_TIMEOUT_MS = 15_000;
 
+// `body` is a value, or JSON text that is sent unchanged.
 export async function call(method, path, body, headers = {}) {
   const options = {
     method,
@@ -30,7 +31,7 @@ export async function call(method, path, body, headers = {}) {
   };
   if (body !== undefined) {
     options.headers["Content-Type"] = "application/json";
-    options.body = JSON.stringify(body);
+    options.body = typeof body === "string" ? body : JSON.stringify(body);
   }
   let response;
   try {

@@ -3,6 +3,7 @@
 import { call, path, withParameters } from "./api.js";
 import { isAllowed, openDialog } from "./app.js";
 import { h } from "./h.js";
+import { requireJson } from "./json.js";
 import { button, facts, mark, quiet } from "./parts.js";
 
 function policyPath({ name, policy: current }, options = {}) {
@@ -55,7 +56,7 @@ function setPolicy(view) {
     verb: "Save",
     fields: [{ name: "text", label: "Policy (JSON)", kind: "area", rows: 12, value }],
     act: async ({ text }) => {
-      await call("PUT", url, JSON.parse(text));
+      await call("PUT", url, requireJson(text, "The policy"));
       return "Saved the policy.";
     },
   });

@@ -4,6 +4,7 @@ import { call, path } from "./api.js";
 import { isAllowed, openDialog } from "./app.js";
 import { span } from "./format.js";
 import { h } from "./h.js";
+import { requireJson } from "./json.js";
 import { button, excerpt, jobLink, mark, table } from "./parts.js";
 
 const COLORS = {
@@ -74,18 +75,12 @@ function askSignal({ id }, name, isSleep) {
     verb: isSleep ? "End the sleep" : "Send signal",
     fields: isSleep ? [] : [{ name: "value", label: "Value (JSON)", kind: "area", hint }],
     act: async ({ value }) => {
-      const signal = isSleep ? { name } : { name, json: parseValue(value) };
+      const signal = isSleep
+        ? { name }
+        : `{"name": ${JSON.stringify(name)}, "json": ${requireJson(value, "The value")}}`;
       const reply = await call("POST", path("v1", "jobs", id, "signal"), signal);
       if (!reply.is_stored) throw new Error("The wait has already ended.");
       return `Job ${id} continues.`;
     },
   });
-}
-
-function parseValue(text) {
-  try {
-    return JSON.parse(text);
-  } catch {
-    throw new Error('The value must be JSON, such as true or {"by": "Ann"}.');
-  }
 }
