@@ -34,6 +34,18 @@ def wait_for_message(page: Any, text: str) -> None:
     page.locator(".toast", has_text=text).first.wait_for()
 
 
+def wait_for_problem(page: Any, text: str) -> None:
+    """Wait until the dialog shows an error that the user can see without scrolling."""
+    problem = page.locator("dialog .problem", has_text=text)
+    problem.wait_for()
+    assert problem.evaluate(
+        """(node) => {
+            const { x, y, width, height } = node.getBoundingClientRect();
+            return document.elementFromPoint(x + width / 2, y + height / 2) === node;
+        }"""
+    )
+
+
 def find_violations(page: Any) -> list[str]:
     """Return the serious problems of accessibility, including a page that is too wide."""
     from axe_playwright_python.base import AXE_FILE_PATH

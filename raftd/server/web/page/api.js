@@ -33,9 +33,10 @@ export async function call(method, path, body, headers = {}) {
     options.headers["Content-Type"] = "application/json";
     options.body = typeof body === "string" ? body : JSON.stringify(body);
   }
-  let response;
+  let response, text;
   try {
     response = await fetch(path, options);
+    text = await response.text();
   } catch {
     const isRead = method === "GET";
     throw new Problem(0, {
@@ -43,7 +44,6 @@ export async function call(method, path, body, headers = {}) {
       detail: isRead ? "Retrying." : "The action may have taken effect. Check before you retry.",
     });
   }
-  const text = await response.text();
   let value = null;
   try {
     value = text ? JSON.parse(text) : null;

@@ -12,7 +12,7 @@ export const state = {
   lostSince: null, // the time of the first request without a reply
   leaderlessSince: null, // the time of the first summary without a leader
   toasts: [],
-  dialog: null,
+  dialog: null, // see actions.js
   signedOut: "", // the reason why the session ended
   view: null,
   otherNodes: [], // [node, address] of other dashboards
@@ -213,60 +213,5 @@ export function showMessage(content) {
 
 export function closeMessage(toast) {
   state.toasts = state.toasts.filter((other) => other !== toast);
-  update();
-}
-
-// -- dialogs ------------------------------------------------------------------------------------
-
-// Open a dialog. `fields`: [{ name, label, ... }]. `act` receives their values and the dialog, and
-// returns a message. An action with many steps (`hasSteps`) updates `progress`, and ends after a
-// step if `isStopped`. `closeText` replaces "Cancel".
-export function openDialog(dialog) {
-  const fields = dialog.fields ?? [];
-  state.dialog = {
-    values: Object.fromEntries(fields.map(({ name, value = "" }) => [name, value])),
-    problem: "",
-    isBusy: false,
-    ...dialog,
-  };
-  update();
-}
-
-// A dialog cannot be closed during its action, because that would not cancel the action.
-export function closeDialog() {
-  if (!state.dialog?.isBusy) state.dialog = null;
-  else if (state.dialog.hasSteps) state.dialog.isStopped = true;
-  update();
-}
-
-export async function submitDialog() {
-  const dialog = state.dialog;
-  if (dialog.isBusy) return;
-  dialog.isBusy = true;
-  dialog.problem = "";
-  update();
-  try {
-    const message = await dialog.act(dialog.values, dialog);
-    if (state.dialog === dialog) state.dialog = null; // `act` can open the next dialog
-    if (message) showMessage(message);
-  } catch (problem) {
-    dialog.problem = problem.message;
-    if (problem.status === 401) showMessage(problem);
-  }
-  dialog.isBusy = false;
-  state.view?.reload?.();
-  update();
-}
-
-// Run an action without a dialog. `description` is the beginning of the error message.
-export async function runAction(description, promise) {
-  try {
-    const message = await promise;
-    if (message) showMessage(message);
-  } catch (problem) {
-    problem.message = `${description}: ${problem.message}`;
-    showMessage(problem);
-  }
-  state.view?.reload?.();
   update();
 }

@@ -1,7 +1,8 @@
 // The children of a parent job: their progress, those that have not ended, and their results.
 
+import { openDialog } from "./actions.js";
 import { call, get, path } from "./api.js";
-import { isAllowed, openDialog, update } from "./app.js";
+import { isAllowed, update } from "./app.js";
 import { count, moment, plural, span } from "./format.js";
 import { h } from "./h.js";
 import {

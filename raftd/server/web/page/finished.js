@@ -1,10 +1,12 @@
 // The records in a tube's history: their list, their times, and running one of the jobs again.
 
-import { call, get, path } from "./api.js";
-import { isAllowed, openDialog, runAction } from "./app.js";
+import { openDialog } from "./actions.js";
+import { get, path } from "./api.js";
+import { isAllowed } from "./app.js";
 import { moment, span } from "./format.js";
 import { h } from "./h.js";
-import { button, excerpt, failedAttempts, jobLink, outcomeMark, table } from "./parts.js";
+import { actionButton, excerpt, failedAttempts, jobLink, outcomeMark, table } from "./parts.js";
+import { putOnce } from "./put.js";
 import { BODY_BYTES, bodyStart } from "./search.js";
 
 const OUTCOMES = ["done", "dead", "cancelled", "expired", "removed"];
@@ -64,9 +66,9 @@ export function recordTable(rows, empty) {
 }
 
 export function runAgainButton({ id, tube, is_body_cut: isCut }) {
-  const ask = () => runAction(`Run job ${id} again`, askRunAgain(id));
   const title = isCut ? "The history has only the beginning of this job's body." : null;
-  return isAllowed("put", tube) && button("Run again …", ask, { disabled: isCut, title });
+  return isAllowed("put", tube) &&
+    actionButton("Run again …", `Load job ${id}`, () => askRunAgain(id), { disabled: isCut, title });
 }
 
 async function askRunAgain(id) {
@@ -81,9 +83,8 @@ async function askRunAgain(id) {
     text: `This puts a new job into ${job.tube}, with the same headers, group and unique key.`,
     verb: "Put job",
     fields: base64 ? [] : [{ name: "body", label: "Body", kind: "area", value: job.body }],
-    act: async (edited) => {
-      const url = path("v1", "tubes", job.tube, "jobs");
-      const { ids, exists } = await call("POST", url, { ...copy, ...edited });
+    act: async (edited, dialog) => {
+      const { ids, exists } = await putOnce(dialog, job.tube, { ...copy, ...edited });
       if (exists) throw new Error(`Job ${ids[0]} already has this unique key.`);
       return `Job ${ids[0]} created.`;
     },

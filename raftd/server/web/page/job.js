@@ -1,7 +1,7 @@
 // One job: its properties, failures, body and events, or its outcome.
 
 import { call, get, path } from "./api.js";
-import { isAllowed, runAction, update } from "./app.js";
+import { isAllowed, update } from "./app.js";
 import { childrenSection, newChildList, updateChildren } from "./children.js";
 import { runAgainButton, runTime, timeToStart } from "./finished.js";
 import { moment, size, span } from "./format.js";
@@ -9,6 +9,7 @@ import { h } from "./h.js";
 import { jobButtons } from "./job_actions.js";
 import {
   REASONS,
+  actionButton,
   button,
   choice,
   describeClient,
@@ -182,7 +183,7 @@ function actions(job) {
   return h(
     "p",
     { class: "buttons" },
-    isKickable && button("Kick", () => runAction(`Kick job ${job.id}`, kick()), { class: "main" }),
+    isKickable && actionButton("Kick", `Kick job ${job.id}`, kick, { class: "main" }),
     jobButtons(job, job.death ? ["Replay", "Cancel", "Delete"] : ["Cancel", "Delete"]),
     job.cancelled && h("span", { class: "quiet" }, job.checkpoints ? CLEANS_UP : IS_REMOVED),
   );

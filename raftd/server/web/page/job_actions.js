@@ -1,7 +1,8 @@
 // Actions on jobs: on one job, on the matches of a search or a kind of error, and on a whole queue.
 
+import { openDialog, submitDialog } from "./actions.js";
 import { call, path } from "./api.js";
-import { isAllowed, openDialog, submitDialog, update } from "./app.js";
+import { isAllowed, update } from "./app.js";
 import { count, plural } from "./format.js";
 import { h } from "./h.js";
 import { button, excerpt, isReserved } from "./parts.js";
@@ -235,6 +236,7 @@ function kick(tube, jobState) {
         const result = await call("POST", path("v1", "tubes", tube.name, "kick"), step);
         if (!result.kicked) break; // no jobs are left; a step can kick fewer than requested
         kicked += result.kicked;
+        values.count = String(wanted - kicked); // for another attempt, if a later step fails
         dialog.progress = `${count(kicked)} of ${count(wanted)} kicked`;
         update();
       }

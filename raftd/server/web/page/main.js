@@ -1,12 +1,12 @@
 // The page layout, and routing by URL fragment.
 
+import { ignoreRepeat, openDialog, restoreFocus } from "./actions.js";
 import {
   closeMessage,
   drawIfScheduled,
   live,
   loadSession,
   mustSignIn,
-  openDialog,
   showMessage,
   signOut,
   start,
@@ -20,7 +20,7 @@ import { h, render } from "./h.js";
 import { jobView } from "./job.js";
 import { nodesView } from "./nodes.js";
 import { overviewView } from "./overview.js";
-import { button, dialog, errorText, link, mark } from "./parts.js";
+import { actionButton, button, dialog, errorText, link, mark } from "./parts.js";
 import { schedulesView } from "./schedules.js";
 import { signInView } from "./signin.js";
 import { tubeView } from "./tube.js";
@@ -97,6 +97,7 @@ function draw() {
     messages(),
     dialog(),
   ]);
+  restoreFocus();
 }
 
 function skipToContent(event) {
@@ -130,7 +131,7 @@ function header(session, isSignedOut) {
       h("span", { class: "cluster", title: describeNode(session) }, describeNode(session)),
       session.is_read_only && mark("read only", "warn"),
       session.user && h("span", {}, session.user),
-      session.is_browser && button("Sign out", () => signOut().catch(showMessage)),
+      session.is_browser && actionButton("Sign out", "Sign out", signOut),
       button(otherTheme, changeTheme, {
         "aria-label": `Use ${otherTheme.toLowerCase()} colors`,
       }),
@@ -301,6 +302,7 @@ const theme = localStorage.getItem("raftd-theme");
 if (theme) root.dataset.theme = theme;
 addEventListener("hashchange", show);
 addEventListener("keydown", keyPressed);
+for (const type of ["click", "keydown"]) addEventListener(type, ignoreRepeat, { capture: true });
 // Draw the effect of an action immediately. Otherwise, another action before the next frame would
 // run an outdated handler, such as "Next" with the cursor of the previous sort order.
 for (const type of ["click", "input", "hashchange"]) addEventListener(type, drawIfScheduled);

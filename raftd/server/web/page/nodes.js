@@ -1,7 +1,8 @@
 // The members of the cluster and their administration.
 
+import { openDialog } from "./actions.js";
 import { call, path } from "./api.js";
-import { canOperate, openDialog, state } from "./app.js";
+import { canOperate, state } from "./app.js";
 import { clusterPicture, leaderChanges } from "./cluster.js";
 import { count, latency, plural, shortSpan, size } from "./format.js";
 import { h } from "./h.js";

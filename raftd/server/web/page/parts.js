@@ -1,6 +1,7 @@
 // Elements that several views use.
 
-import { closeDialog, state, submitDialog, switchNode, update } from "./app.js";
+import { closeDialog, isRunning, runAction, submitDialog } from "./actions.js";
+import { state, switchNode, update } from "./app.js";
 import { count, plural, size, span } from "./format.js";
 import { h } from "./h.js";
 
@@ -14,6 +15,13 @@ export const noneFound = (text) => (
 );
 export const button = (text, onclick, props = {}) => (
   h("button", { type: "button", onclick, ...props }, text)
+);
+// A button that runs `act` without a dialog. A disabled button would lose the focus.
+export const actionButton = (text, description, act, props = {}) => (
+  button(text, () => runAction(description, act), {
+    "aria-disabled": isRunning(description) && "true",
+    ...props,
+  })
 );
 export const quiet = (text) => h("p", { class: "quiet" }, text);
 export const errorText = (text) => h("p", { class: "problem", role: "alert" }, text);
@@ -264,12 +272,18 @@ export function dialog() {
     event.preventDefault();
     closeDialog();
   };
+  // A browser lets a page ignore Esc only once.
+  const closed = ({ target }) => {
+    if (target.isConnected && state.dialog?.isBusy) target.showModal();
+    else if (target.isConnected) closeDialog();
+  };
   const change = (name) => (value) => {
     values[name] = value;
     update();
   };
   const closeText = !act ? "Close" : isBusy && hasSteps ? "Stop" : current.closeText ?? "Cancel";
   const canClose = !isBusy || (hasSteps && !isStopped);
+  const submitProps = { class: isDangerous ? "dangerous" : "main", "aria-disabled": String(isBusy) };
   return h(
     "dialog",
     {
@@ -278,6 +292,7 @@ export function dialog() {
       "aria-labelledby": "dialog-title",
       created: (node) => queueMicrotask(() => node.showModal()),
       oncancel: cancelled,
+      onclose: closed,
     },
     h(
       "form",
@@ -287,18 +302,19 @@ export function dialog() {
       fields.map((item) => (
         field({ ...item, value: values[item.name], oninput: change(item.name) })
       )),
-      current.progress &&
-        h("p", { role: "status" }, current.progress, isStopped && "; stopping after this step"),
-      current.problem && errorText(current.problem),
+      // The footer stays visible when the fields scroll.
       h(
-        "p",
-        { class: "buttons" },
-        state.nextNode && button(`Switch to node ${state.nextNode.node}`, switchNode),
-        button(closeText, closeDialog, { disabled: !canClose }),
-        act && h(
-          "button",
-          { type: "submit", class: isDangerous ? "dangerous" : "main", disabled: isBusy },
-          current.verb,
+        "div",
+        { key: "footer", class: "footer" },
+        current.progress &&
+          h("p", { role: "status" }, current.progress, isStopped && "; stopping after this step"),
+        current.problem && errorText(current.problem),
+        h(
+          "p",
+          { class: "buttons" },
+          state.nextNode && button(`Switch to node ${state.nextNode.node}`, switchNode),
+          button(closeText, closeDialog, { disabled: !canClose }),
+          act && h("button", { type: "submit", ...submitProps }, current.verb),
         ),
       ),
     ),

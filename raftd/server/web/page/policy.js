@@ -1,7 +1,8 @@
 // The policy of a tube.
 
+import { openDialog } from "./actions.js";
 import { call, path, withParameters } from "./api.js";
-import { isAllowed, openDialog } from "./app.js";
+import { isAllowed } from "./app.js";
 import { h } from "./h.js";
 import { requireJson } from "./json.js";
 import { button, facts, mark, quiet } from "./parts.js";

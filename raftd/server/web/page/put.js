@@ -1,7 +1,7 @@
 // The dialog that puts a job.
 
+import { openDialog } from "./actions.js";
 import { call, path } from "./api.js";
-import { openDialog } from "./app.js";
 
 const MAX_PRIORITY = 2 ** 32 - 1;
 const MAX_NAME_LENGTH = 255;
@@ -53,16 +53,31 @@ export function askPut(name, parent = null) {
     title: parent ? `Add a child to job ${parent}` : `Put a job into ${name}`,
     verb: "Put job",
     fields: parent ? [TUBE_FIELD, ...FIELDS] : [...FIELDS, ...UNIQUE_FIELDS],
-    act: async ({ tube = name, body, lines, group, key, replace, ...numbers }) => {
+    act: async ({ tube = name, body, lines, group, key, replace, ...numbers }, dialog) => {
       if (replace && !key) throw new Error("Replacing requires a unique key.");
       const job = { body, headers: parseHeaders(lines), group, parent };
       if (key) job.unique = { key, replace: Boolean(replace) };
       for (const [field, value] of Object.entries(numbers)) if (value) job[field] = Number(value);
-      const { ids, exists } = await call("POST", path("v1", "tubes", tube, "jobs"), job);
+      const { ids, exists } = await putOnce(dialog, tube, job);
       if (exists && !replace) throw new Error(`Job ${ids[0]} already has this unique key.`);
       return `Job ${ids[0]} ${exists ? "replaced" : "created"}.`;
     },
   });
+}
+
+// Put a job, unless an earlier attempt of this dialog has put one and lost the reply.
+export async function putOnce(dialog, tube, job) {
+  const headers = { "Idempotency-Key": dialog.id };
+  try {
+    return await call("POST", path("v1", "tubes", tube, "jobs"), job, headers);
+  } catch (problem) {
+    const isUnknown = problem.status === 0 || problem.status >= 500;
+    if (problem.name === "key-reused" && dialog.mayHavePut) {
+      throw new Error("The earlier attempt has put a job, without your latest changes.");
+    }
+    dialog.mayHavePut ||= isUnknown;
+    throw problem;
+  }
 }
 
 function parseHeaders(lines) {

@@ -1,10 +1,12 @@
 // Scheduled jobs.
 
+import { openDialog } from "./actions.js";
 import { call, get, path } from "./api.js";
-import { isAllowed, openDialog, runAction, update } from "./app.js";
+import { isAllowed, update } from "./app.js";
 import { count, moment } from "./format.js";
 import { h } from "./h.js";
 import {
+  actionButton,
   button,
   errorText,
   jobLink,
@@ -112,8 +114,8 @@ function actions({ name, schedule: { tube }, is_paused: isPaused }) {
   return h(
     "span",
     { class: "buttons" },
-    button("Run now", () => runAction(`Run ${name}`, run())),
-    button(pauseVerb, () => runAction(`${pauseVerb} ${name}`, pause())),
+    actionButton("Run now", `Run ${name}`, run),
+    actionButton(pauseVerb, `${pauseVerb} ${name}`, pause),
     button("Remove …", remove, { class: "dangerous" }),
   );
 }

@@ -1,7 +1,8 @@
 // The timeline of a job's steps, and sending the signal that the job awaits.
 
+import { openDialog } from "./actions.js";
 import { call, path } from "./api.js";
-import { isAllowed, openDialog } from "./app.js";
+import { isAllowed } from "./app.js";
 import { span } from "./format.js";
 import { h } from "./h.js";
 import { requireJson } from "./json.js";

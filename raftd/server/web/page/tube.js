@@ -1,7 +1,8 @@
 // One tube: a diagnosis, its charts and errors, its jobs by state, its workers and its policy.
 
+import { openDialog } from "./actions.js";
 import { call, get, path } from "./api.js";
-import { isAllowed, openDialog, runAction, state, update } from "./app.js";
+import { isAllowed, state, update } from "./app.js";
 import { symptomList } from "./attention.js";
 import { spark } from "./charts.js";
 import { diagnosis } from "./diagnosis.js";
@@ -20,7 +21,17 @@ import { groupTable, newGroupList, updateGroups } from "./groups.js";
 import { h } from "./h.js";
 import { chartSection, newCharts, updateCharts } from "./series.js";
 import { jobList, newJobList, reloadJobs, updateJobs } from "./job_list.js";
-import { button, describeClient, jobLink, mark, quiet, readyTiles, table, tile } from "./parts.js";
+import {
+  actionButton,
+  button,
+  describeClient,
+  jobLink,
+  mark,
+  quiet,
+  readyTiles,
+  table,
+  tile,
+} from "./parts.js";
 import { policySection } from "./policy.js";
 import { askPut } from "./put.js";
 import { isResultTube } from "./tasks.js";
@@ -191,7 +202,7 @@ function actions(tube) {
     findButton(name),
     canManage && [
       tube.pause_left_s > 0
-        ? button("Resume", () => runAction(`Resume ${name}`, resume(name)), { class: "main" })
+        ? actionButton("Resume", `Resume ${name}`, () => resume(name), { class: "main" })
         : button("Pause …", () => askPause(name)),
       tube.is_topic && button("Delete tube …", () => remove(name), { class: "dangerous" }),
     ],

@@ -1,7 +1,8 @@
 // The workers of all readable tubes.
 
+import { openDialog } from "./actions.js";
 import { call, get, path } from "./api.js";
-import { canOperate, openDialog, state, update } from "./app.js";
+import { canOperate, state, update } from "./app.js";
 import { count, span } from "./format.js";
 import { h } from "./h.js";
 import {
