@@ -205,6 +205,26 @@ class WatchCommits(msgspec.Struct, frozen=True, array_like=True, tag=50, gc=Fals
     since = 10
 
 
+class SignedOut(msgspec.Struct, frozen=True, array_like=True, tag=51):
+    """The time since users have signed out of the sender's dashboard, by their identity.
+
+    `number` counts the sender's sign-outs, and the reply echoes it.
+    """
+
+    since = 13
+
+    number: int
+    ages_ms: dict[str, int]
+
+
+class SignedOutReply(msgspec.Struct, frozen=True, array_like=True, tag=52, gc=False):
+    """The sender has ended the browser sessions for all sign-outs up to `number`."""
+
+    since = 13
+
+    number: int
+
+
 class _ToLeader(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
     pass
 
@@ -250,6 +270,8 @@ PeerMessage = (
     | FileCheckRequest
     | FileCheckReply
     | WatchCommits
+    | SignedOut
+    | SignedOutReply
 )
 
 _encoder = msgspec.msgpack.Encoder()

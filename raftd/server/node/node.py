@@ -34,6 +34,8 @@ from raftd.protocol.wire.peer import (
     PeerStatusRequest,
     Refusal,
     RefusalCode,
+    SignedOut,
+    SignedOutReply,
     StateReport,
     WatchCommits,
 )
@@ -75,6 +77,7 @@ from raftd.server.node.peers.comparison.rebuild import Rebuild
 from raftd.server.node.peers.comparison.reports import StateComparison
 from raftd.server.node.peers.feature_levels import FeatureLevels
 from raftd.server.node.peers.rollback_detection import Positions
+from raftd.server.node.peers.sign_outs import SignOuts
 from raftd.server.node.peers.slow_links import SlowLinks
 from raftd.server.node.replica import Replica
 from raftd.server.node.snapshots.backups import OnBackup
@@ -180,6 +183,7 @@ class Node(NodeState):
             self.raft, self._clocks, transport.send, observer.message_logged
         )
         self.statuses = Statuses(self.raft, transport.send)
+        self.sign_outs = SignOuts(self)
         self._members = MemberEvents(self, self._admission)
         self._settings = SettingsCheck(self)
         self._overload = OverloadMonitor(self, self.positions)
@@ -418,6 +422,7 @@ class Node(NodeState):
             self._settings.poll()
             self._overload.poll()
             self._evictions.poll()
+            self.sign_outs.poll()
             self._proposals.poll(self.machine)
             self._reachability.poll(self.machine)
         if is_poll or self._schedules.is_behind:
@@ -480,6 +485,8 @@ class Node(NodeState):
                 self._leader_check.receive(sender, message)
             case WatchCommits():
                 self._commit_watch.request_received(sender)
+            case SignedOut() | SignedOutReply():
+                self.sign_outs.receive(sender, message)
             case _:
                 self.raft.step(sender, message)
         self.wake()

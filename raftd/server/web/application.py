@@ -78,6 +78,7 @@ class WebApplication(service.MultiService):
         attention = context.attention = Attention(node, clock)
         repeat(clock, SAMPLE_INTERVAL_S, attention.observe).setServiceParent(self)
         sessions = BrowserSessions(clock, self._config.cluster, node.config.node)
+        node.sign_outs.on_sign_out = sessions.user_signed_out
         self._callers = RequestAuthenticator(node, clock, self.site.authentication, sessions)
         self._apis = (
             v1(node, clock, context, table, sessions, dashboard).handles,

@@ -139,6 +139,8 @@ class Rules(Struct, frozen=True):
 
     #: A result is kept unless the tube's policy discards it, and the cause of its loss is recorded.
     keeps_results: Annotated[bool, Since(13)]
+    #: A node tells the other members when a user signs out of the dashboard.
+    shares_sign_outs: Annotated[bool, Since(13)]
     #: A worker learns of each new checkpoint, and a journal records deaths and kicks.
     reports_checkpoints: Annotated[bool, Since(13)]
     #: A job that is cancelled after its steps have begun runs again, to clean up.

@@ -8,4 +8,5 @@ Read `admission.py` for the checks of identity, then `rollback_detection.py` for
 `feature_levels.py` tracks the peers' feature levels, and `dialling.py` selects the peers to connect
 to. `comparison/` finds a node whose state differs from that of its peers. `commit_watch.py` asks
 the leader for each commit while clients wait, and `slow_links.py` gives up on a slow leader.
+`sign_outs.py` ends a user's browser sessions on the other nodes.
 """

@@ -41,7 +41,8 @@ class BrowserSession:
         self.identity = identity
         self.is_read_only = is_read_only
         self._clock = clock
-        self._ends_s = clock.seconds() + SESSION_LIFETIME_S
+        self.began_s: float = clock.seconds()
+        self._ends_s = self.began_s + SESSION_LIFETIME_S
 
     def end(self) -> None:
         self._ends_s = 0.0
@@ -98,6 +99,13 @@ class BrowserSessions:
     def end(self, session: BrowserSession) -> None:
         session.end()
         self._sessions.pop(session.id, None)
+
+    def user_signed_out(self, identity: str, age_s: float) -> None:
+        """End the sessions that a user had when they signed out, `age_s` seconds ago."""
+        time_s = self._clock.seconds() - age_s
+        for session in list(self._sessions.values()):
+            if session.identity == identity and session.began_s <= time_s:
+                self.end(session)
 
     def find(self, cookies: str | None, is_secure: bool) -> BrowserSession | None:
         """Return the session that the Cookie header identifies, or None.

@@ -107,9 +107,10 @@ class SessionApi:
 
     @route("DELETE", "/v1/session", changes_only_session=True)
     async def _sign_out(self, request: RoutedRequest) -> None:
-        """End the browser session."""
+        """End the browser session, and the user's other browser sessions on all nodes."""
         call, session = request.call, request.call.session
         if session is not None:
             self._sessions.end(session)
+            self._node.run_guarded(self._node.sign_outs.announce, session.identity)
             cookie = self._sessions.cookie(session, is_secure(call.transport))
             call.reply(204, b"", headers={"Set-Cookie": cookie})

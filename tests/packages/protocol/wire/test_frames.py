@@ -139,6 +139,8 @@ MESSAGES = [
     peer.Refusal(peer.RefusalCode.TIMEOUT, "why"),
     peer.ClockRequest(12),
     peer.ClockReply(12, 1_700_000_000_000),
+    peer.SignedOut(1, {"ann 7": 12}),
+    peer.SignedOutReply(1),
     peer.PeerStatusRequest(),
     peer.PeerStatusReply(
         "leader",
