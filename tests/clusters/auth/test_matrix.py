@@ -785,6 +785,7 @@ ROUTES: dict[str, tuple[Need, Callable[[NodeWithUsers], HttpCall]]] = {
     "list_records": (OPERATE, _call("GET", "/v1/audit")),
     "show_session": (PUBLIC, _call("GET", "/v1/session")),
     "sign_in": (USER, _call("POST", "/v1/session", {})),
+    "restrict_session": (USER, _call("POST", "/v1/session/read-only")),
     "sign_out": (USER, _call("DELETE", "/v1/session")),
     "problems_explained": (PUBLIC, _call("GET", "/v1/problems")),
     "specification": (PUBLIC, _call("GET", "/v1/openapi.json")),

@@ -1,6 +1,6 @@
 // The state of the page, which all views share.
 
-import { Live, Problem, call, get, hasSecret, isAlive, useSecret } from "./api.js";
+import { Live, Problem, call, get, hasSecret, isAlive, useSecret, withParameters } from "./api.js";
 
 export const state = {
   session: null,
@@ -13,7 +13,8 @@ export const state = {
   leaderlessSince: null, // the time of the first summary without a leader
   toasts: [],
   dialog: null, // see actions.js
-  signedOut: "", // the reason why the session ended
+  signedOut: "", // the reason why the user must sign in
+  wantsReadOnly: false, // whether the next session is read-only
   view: null,
   otherNodes: [], // [node, address] of other dashboards
   nextNode: null, // the node to switch to
@@ -57,13 +58,35 @@ export function drawIfScheduled() {
 
 // -- the session --------------------------------------------------------------------------------
 
-export async function loadSession() {
-  state.session = await get("/v1/session");
+// Load the session. `query` is from `nodeAddress` if the user comes from another node.
+export async function resumeSession(query) {
+  const session = await get("/v1/session");
+  const previousNode = Number(query.get("instead-of"));
+  state.wantsReadOnly = query.has("read-only");
+  const mustRestrict = state.wantsReadOnly && session.is_browser && hasSecret();
+  state.session = mustRestrict ? await call("POST", "/v1/session/read-only") : session;
+  if (!previousNode) return;
+  const text = `Node ${previousNode} did not reply. This is node ${session.node}.`;
+  if (mustSignIn()) state.signedOut = `${text} Each node needs its own sign-in.`;
+  else showMessage(text);
+}
+
+const SESSION_FRESH_MS = 3000;
+let sessionLoadedAt = Date.now();
+
+// Load the permissions again, which an operator can change at any time.
+async function refreshSession() {
+  sessionLoadedAt = Date.now();
+  const before = state.session;
+  const session = await get("/v1/session").catch(() => null); // the summaries report failures
+  if (!session || state.session !== before) return;
+  if (before.user && !session.user) sessionEnded();
+  else state.session = session;
   update();
 }
 
-export async function signIn(authorization, isReadOnly) {
-  const body = { is_read_only: isReadOnly };
+export async function signIn(authorization) {
+  const body = { is_read_only: state.wantsReadOnly };
   state.session = await call("POST", "/v1/session", body, { Authorization: authorization });
   useSecret(state.session.secret);
   state.signedOut = "";
@@ -77,9 +100,16 @@ export async function signOut() {
 
 async function endSession(reason) {
   live.watch(null);
-  Object.assign(state, { summary: null, signedOut: reason, toasts: [] });
-  await loadSession();
+  const { session } = state;
+  Object.assign(state, {
+    session: { ...session, has_users: true, user: null, is_browser: false, is_read_only: false },
+    wantsReadOnly: state.wantsReadOnly || (session.is_browser && session.is_read_only),
+    signedOut: reason,
+    toasts: [],
+    ...{ summary: null, receivedAt: 0, lostSince: null, leaderlessSince: null, nextNode: null },
+  });
   show();
+  await refreshSession(); // a client certificate can still identify a user
 }
 
 export function mustSignIn() {
@@ -130,8 +160,7 @@ export const live = new Live({
       otherNodes: Object.entries(summary.pages),
       nextNode: null,
     });
-    // The permissions may have changed.
-    if (state.session.sees_all !== (summary.queue !== null)) loadSession().catch(showMessage);
+    if (Date.now() - sessionLoadedAt > SESSION_FRESH_MS) refreshSession();
     state.view?.summaryReceived?.(summary);
     update();
   },
@@ -143,16 +172,21 @@ export const live = new Live({
 });
 
 function connectionLost() {
+  if (mustSignIn()) return;
   state.lostSince ??= Date.now();
   findOtherNode();
   update();
 }
 
 function sessionEnded() {
-  const reason =
-    "You were signed out: your credentials were revoked or have expired, " +
-    "or the session is older than twelve hours.";
-  endSession(reason).catch(showMessage);
+  if (mustSignIn()) return;
+  endSession(
+    state.lostSince
+      ? `You were signed out while node ${state.session.node} was unreachable. A node ends its ` +
+        "sessions when it restarts."
+      : "Your session has ended: you signed out elsewhere, your credentials were revoked or have " +
+        "expired, or the session is older than twelve hours.",
+  );
 }
 
 let isSearching = false;
@@ -165,7 +199,7 @@ async function findOtherNode() {
   for (const [node, address] of state.otherNodes) {
     if (state.lostSince === null) break;
     const nextNode = { node, origin: `${location.protocol}//${address}` };
-    if (await isAlive(nextNode.origin)) {
+    if ((await isAlive(nextNode.origin)) && state.lostSince) {
       state.nextNode = nextNode;
       update();
       setTimeout(() => {
@@ -178,8 +212,15 @@ async function findOtherNode() {
   isSearching = false;
 }
 
+// Return the address of a view on another node. A read-only session stays read-only there.
+export function nodeAddress(origin, view, parameters = {}) {
+  const isReadOnly = state.session.is_read_only || null;
+  return withParameters(`${origin}/`, { ...parameters, "read-only": isReadOnly }) + view;
+}
+
 export function switchNode() {
-  location.assign(`${state.nextNode.origin}/?instead-of=${state.session.node}${location.hash}`);
+  const parameters = { "instead-of": state.session.node };
+  location.assign(nodeAddress(state.nextNode.origin, location.hash, parameters));
 }
 
 export function stayOnNode() {

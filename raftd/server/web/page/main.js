@@ -5,9 +5,8 @@ import {
   closeMessage,
   drawIfScheduled,
   live,
-  loadSession,
   mustSignIn,
-  showMessage,
+  resumeSession,
   signOut,
   start,
   state,
@@ -310,13 +309,9 @@ start(draw, show);
 
 async function begin() {
   try {
-    await loadSession();
+    await resumeSession(new URLSearchParams(location.search));
+    if (location.search) history.replaceState(null, "", `/${location.hash}`);
     show();
-    const previousNode = new URLSearchParams(location.search).get("instead-of");
-    if (previousNode) {
-      showMessage(`Node ${previousNode} did not reply. This is node ${state.session.node}.`);
-      history.replaceState(null, "", `/${location.hash}`);
-    }
   } catch (problem) {
     const main = document.getElementById("main");
     render(main, [errorText(problem.message), button("Retry", begin)]);

@@ -2,7 +2,7 @@
 
 import { openDialog } from "./actions.js";
 import { call, path } from "./api.js";
-import { canOperate, state } from "./app.js";
+import { canOperate, nodeAddress, state } from "./app.js";
 import { clusterPicture, leaderChanges } from "./cluster.js";
 import { count, latency, plural, shortSpan, size } from "./format.js";
 import { h } from "./h.js";
@@ -108,7 +108,7 @@ function name(node) {
   const text = `node ${node.node}`;
   const hasPage = node.http && !node.is_self && node.is_heard;
   return [
-    hasPage ? link(`${location.protocol}//${node.http}/#/nodes`, text) : text,
+    hasPage ? link(nodeAddress(`${location.protocol}//${node.http}`, "#/nodes"), text) : text,
     node.is_self && mark("this node"),
     isDisconnected(node) && mark("not connected", "problem"),
     node.status?.is_draining && mark("draining", "warn"),

@@ -4,7 +4,7 @@ import { signIn, state, update } from "./app.js";
 import { errorText, field } from "./parts.js";
 import { h } from "./h.js";
 
-const input = { token: "", user: "", password: "", isReadOnly: false, problem: "", isBusy: false };
+const input = { token: "", user: "", password: "", problem: "", isBusy: false };
 
 export function signInView() {
   const { takes_passwords: takesPasswords, cluster } = state.session;
@@ -55,8 +55,8 @@ export function signInView() {
       name: "read-only",
       label: "Read-only: allow no changes until I sign in again",
       kind: "checkbox",
-      value: input.isReadOnly,
-      oninput: change("isReadOnly"),
+      value: state.wantsReadOnly,
+      oninput: (isChecked) => (state.wantsReadOnly = isChecked),
     }),
     input.problem && errorText(input.problem),
     h(
@@ -68,6 +68,10 @@ export function signInView() {
 }
 
 function authorization({ token, user, password }) {
+  // A browser cannot send other characters in a header.
+  if (/[^!-~]/.test(token.trim())) {
+    throw new Error("The token has invalid characters. Paste it without quotes or spaces.");
+  }
   if (token) return `Bearer ${token.trim()}`;
   const bytes = new TextEncoder().encode(`${user}:${password}`);
   return `Basic ${btoa(String.fromCharCode(...bytes))}`;
@@ -79,7 +83,7 @@ async function submit(event) {
   input.problem = "";
   update();
   try {
-    await signIn(authorization(input), input.isReadOnly);
+    await signIn(authorization(input));
     input.token = input.password = "";
   } catch (problem) {
     const isInvalid = problem.status === 401;

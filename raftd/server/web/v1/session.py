@@ -105,6 +105,13 @@ class SessionApi:
             {"Set-Cookie": self._sessions.cookie(session, is_secure(call.transport))},
         )
 
+    @route("POST", "/v1/session/read-only", changes_only_session=True)
+    async def _restrict_session(self, request: RoutedRequest) -> SessionView:
+        """Make the browser session read-only, if there is one."""
+        if request.call.session is not None:
+            request.call.session.is_read_only = True
+        return self._view(request)
+
     @route("DELETE", "/v1/session", changes_only_session=True)
     async def _sign_out(self, request: RoutedRequest) -> None:
         """End the browser session, and the user's other browser sessions on all nodes."""
