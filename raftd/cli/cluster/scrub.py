@@ -57,10 +57,13 @@ class _Member:
     status: w.ScrubStatus | None = None
     #: The time at which `status` last changed.
     changed_s: float = 0.0
+    with_vacuum: bool = False
 
     @property
     def is_pending(self) -> bool:
-        return not self.error and (self.status is None or self.status.is_running)
+        if self.error or self.status is None:
+            return not self.error
+        return self.status.is_running or bool(self.status.vacuum and self.status.vacuum.is_running)
 
     def poll(self, cluster: ClusterClient) -> None:
         """Start the scrub, or update its status. Give up after the timeout without progress."""
@@ -74,7 +77,7 @@ class _Member:
             status = diverged
         if status != self.status:
             self.status, self.changed_s = status, time.monotonic()
-        elif time.monotonic() - self.changed_s >= timeout_s:
+        elif self.is_pending and time.monotonic() - self.changed_s >= timeout_s:
             self.error = f"its scrub has made no progress for {timeout_s:g} s; see its log"
 
     def _ask_if_diverged(self, cluster: ClusterClient) -> w.ScrubStatus | None:
@@ -88,14 +91,20 @@ class _Member:
 
     def _request_status(self, should_start: bool) -> w.ScrubStatus:
         assert self.connection is not None
-        reply = self.connection.send_request(w.ScrubRequest(2, should_start)).reply
-        return check_reply(reply, w.ScrubStatus)
+        request = w.ScrubRequest(2, should_start, self.with_vacuum)
+        return check_reply(self.connection.send_request(request).reply, w.ScrubStatus)
 
 
 @click.command(short_help="Check and repair the files and states of all nodes.")
+@click.option(
+    "--vacuum",
+    "with_vacuum",
+    is_flag=True,
+    help="Also remove all data that has left the queue from the nodes' files.",
+)
 @cluster_options(60.0)
 @json_rows("array")
-def scrub(cluster: ClusterClient, form: JsonFormat | None) -> None:
+def scrub(with_vacuum: bool, cluster: ClusterClient, form: JsonFormat | None) -> None:
     """Make all members read and repair their log, snapshots, vote file and body files now.
 
     A node replaces a damaged log or snapshot with a new snapshot, and damaged bodies with the
@@ -105,19 +114,35 @@ def scrub(cluster: ClusterClient, form: JsonFormat | None) -> None:
     Nodes also do this in the background, at a lower rate. They continue if the command is
     interrupted. --timeout also limits the time without progress on a node.
 
-    Exit with status 1 if a job has no intact copy, a file could not be repaired, states differ, or
-    a member could not be checked.
+    With --vacuum, each node also replaces its log, its snapshots and each body file that contains a
+    removed job, and forgets the recent errors of removed jobs. A backup in progress can fail.
+
+    Exit with status 1 if a job has no intact copy, a file could not be repaired, states differ, a
+    member could not be checked, or a vacuum is incomplete.
     """
     members = _connect(cluster)
+    for member in members:
+        member.with_vacuum = with_vacuum
     with progress_bar("scrubbing", in_bytes=True) as progress:
         _run(members, cluster, progress)
+    for member in members:
+        # A member that finished early may have received the old files of a slower leader.
+        if with_vacuum and not member.error:
+            member.poll(cluster)
     results = {each.node: each.status for each in members if each.status and not each.error}
     if form is not None:
         print_rows(map(_as_fields, members), form, is_indented=True)
     elif results:
-        print_table(_HEADINGS, map(_row, results, results.values()), _HEADINGS)
+        headings = (*_HEADINGS, "vacuum") if with_vacuum else _HEADINGS
+        rows = (_row(node, status)[: len(headings)] for node, status in results.items())
+        print_table(headings, rows, headings)
     problems = [f"node {each.node} was not checked: {each.error}" for each in members if each.error]
     problems += _find_problems(results)
+    problems += (
+        f"the vacuum of node {node} is incomplete: {problem}"
+        for node, status in results.items()
+        for problem in (_find_vacuum_problems(status) if with_vacuum else ())
+    )
     for line in problems:
         print_error(line)
     raise SystemExit(1 if problems else 0)
@@ -181,7 +206,8 @@ def _run(members: list[_Member], cluster: ClusterClient, progress: Progress) -> 
 def _row(node: int, status: w.ScrubStatus) -> tuple[object, ...]:
     size = format_size(status.read_bytes)
     counts = (status.damaged_files, status.repaired_jobs, status.lost_jobs)
-    return node, size, *counts, status.state or "–"
+    vacuum = "incomplete" if _find_vacuum_problems(status) else "complete"
+    return node, size, *counts, status.state or "–", vacuum
 
 
 def _as_fields(member: _Member) -> dict[str, object]:
@@ -189,8 +215,17 @@ def _as_fields(member: _Member) -> dict[str, object]:
     if member.error or member.status is None:
         return {"node": member.node, "error": member.error}
     fields = msgspec.structs.asdict(member.status)
-    del fields["is_running"]
+    del fields["is_running"], fields["vacuum"]
+    if member.with_vacuum:
+        fields["vacuum_problems"] = _find_vacuum_problems(member.status)
     return {"node": member.node, "result": fields}
+
+
+def _find_vacuum_problems(status: w.ScrubStatus) -> list[str]:
+    """Return the reasons why a node's files may still contain removed data."""
+    if status.vacuum is None:
+        return ["its version of raftd has no vacuum; upgrade the node"]
+    return ["it is still running"] if status.vacuum.is_running else status.vacuum.problems
 
 
 def _find_problems(results: dict[int, w.ScrubStatus]) -> Iterator[str]:

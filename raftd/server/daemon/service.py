@@ -179,6 +179,7 @@ class RaftdService(service.MultiService):
             node, self._reactor, DiskThread(self._reactor, "raftd-observations")
         )
         observations.setServiceParent(self)
+        self._context.observations = observations
         self._log.info("{line}", line=self._startup_message())
         if url := find_dashboard_url(self.config, self.node_id):
             self._log.info("the dashboard is at {url}", url=url)

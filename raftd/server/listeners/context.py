@@ -16,6 +16,7 @@ from raftd.server.listeners.runtime.reactor import Pauses
 if TYPE_CHECKING:
     from raftd.server.listeners.attention.concerns import Attention
     from raftd.server.listeners.client_limits import ConnectionLimiter
+    from raftd.server.listeners.observation_service import ObservationService
     from raftd.server.listeners.peer.protocol import PeerTransport
     from raftd.server.pki.certificate_loader import Certificates
 
@@ -58,6 +59,8 @@ class ServerContext:
         self.peers: PeerTransport | None = None
         #: Finds what needs attention. None until the node has started.
         self.attention: Attention | None = None
+        #: Saves the node's observations. None until the node has started.
+        self.observations: ObservationService | None = None
         self.id = os.urandom(8).hex()
         self.version = raftd.__version__
         self._stop_intent: StopIntent = ""

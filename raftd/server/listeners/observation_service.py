@@ -85,6 +85,21 @@ class ObservationService(MultiService):
             await self._sampling.run(self._sample)
         await self._saving.run(self._save, is_final=True)
 
+    async def vacuum(self) -> None:
+        """Remove the errors of the jobs that have left the queue, also from the file.
+
+        Raises OSError if the file cannot be removed.
+        """
+        forget = self._node.observations.forget_removed_jobs
+        await self._sampling.run(lambda: run_in_slices(self._clock, forget()))
+        await self._saving.run(self._remove_and_save)
+
+    async def _remove_and_save(self) -> None:
+        # A save that fails would keep the old file.
+        with suppress(FileNotFoundError):
+            await self._run(partial(os.unlink, self._path))
+        await self._save(is_final=False)
+
     def _poll(self) -> None:
         if not self._sampling.locked:
             self._sampling.run(self._sample)

@@ -274,6 +274,11 @@ class BodyFiles:
             lambda problem: self.mark_damaged(file.number),
         )
 
+    @property
+    def numbers(self) -> set[int]:
+        """The numbers of all files, including a file whose first write is in progress."""
+        return {*self.closed, *([self._writer.number] if self._writer is not None else [])}
+
     def is_in_use(self, number: int) -> bool:
         """Return whether a file is closed or open, and has not been dropped."""
         open_file = self.open_file

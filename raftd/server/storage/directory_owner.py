@@ -1,6 +1,11 @@
-"""Refuse a data directory that has lost its vote, has another owner, or is retired."""
+"""Refuse a data directory that has lost its vote, has another owner, or is retired.
+
+Also find the copies of a directory that have been set aside.
+"""
 
 from __future__ import annotations
+
+from contextlib import suppress
 
 from raftd.common.errors import ADVICE, CorruptionError, Retired, StorageError
 from raftd.raft.membership import format_nodes
@@ -79,3 +84,20 @@ def check_snapshot(directory: str, meta: Meta, identity: Identity) -> None:
             f"({meta.cluster!r}, {cluster_id.hex()}). Nothing was changed. "
             "Use the data directory of this node"
         )
+
+
+def find_copies(fs: FileSystem, directory: str) -> list[str]:
+    """Return the paths of the copies of a data directory that are set aside in it or next to it.
+
+    They are left by a divergence, a recovery, a restore, or the replacement of a node.
+    """
+    parent, _, own = directory.rpartition("/")
+    paths = [
+        f"{directory}/{name}"
+        for name in fs.names(directory)
+        if name.startswith(("diverged-", "copy.part")) or name.endswith(".restoring")
+    ]
+    with suppress(PermissionError):  # a node needs no right to list the parent
+        names = fs.names(parent)
+        paths += (f"{parent}/{name}" for name in names if name.startswith((f"{own}.", "removed-")))
+    return paths

@@ -53,6 +53,8 @@ class IncomingSnapshot:
         self.body_files: tuple[BodyFile, ...] = ()
         #: Returns whether the disk has room for this many more bytes of a snapshot.
         self.has_room: Callable[[Snapshot, int], bool] = lambda snapshot, size_bytes: True
+        #: Number of chunks that this process has received.
+        self.received_chunks = 0
         self._fs = fs
         self._directory = directory
         self._bodies = bodies
@@ -103,6 +105,7 @@ class IncomingSnapshot:
         self, snapshot: Snapshot, offset: int, data: bytes, done: Callable[[int], None]
     ) -> None:
         """Store a chunk of the leader's snapshot. Call `done` with the offset of the next chunk."""
+        self.received_chunks += 1
         # Queue as many chunks as can be in flight. The leader resends any others.
         if self._is_writing:
             if len(self._queued_chunks) < SNAPSHOT_CHUNKS_IN_FLIGHT:
@@ -225,6 +228,11 @@ class IncomingSnapshot:
     def discard(self, index: int) -> None:
         """Remove the received snapshot if it contains no entries after `index`."""
         if self._snapshot is not None and self._snapshot.index <= index and not self._is_writing:
+            self._abandon()
+
+    def remove_leftovers(self) -> None:
+        """Give up the files of an interrupted transfer, unless a transfer is in progress."""
+        if self._snapshot is None:
             self._abandon()
 
     def _abandon(self) -> None:

@@ -387,6 +387,11 @@ class Snapshots:
             self._verified.discard(snapshot)
 
     @property
+    def stored(self) -> Collection[Snapshot]:
+        """All snapshots on disk."""
+        return self._parts.keys()
+
+    @property
     def state_bytes(self) -> int:
         """The size of the newest snapshot without its body files, or 0."""
         return self._parts[self.newest].state_bytes if self.newest is not None else 0

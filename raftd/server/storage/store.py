@@ -35,6 +35,7 @@ from raftd.server.storage.directory_owner import (
     check_never_voted,
     check_owner,
     check_snapshot,
+    find_copies,
     has_been_opened,
 )
 from raftd.server.storage.disk_worker import Worker, run_operation
@@ -330,9 +331,9 @@ class Store:
 
         run_operation(self._reader, self._log.reader(first, self._append_bytes), done, failed)
 
-    def end_segment(self) -> None:
-        """End the current log segment so that `purge` can delete it."""
-        self._log.end_segment()
+    def end_segment(self) -> int:
+        """End the current log segment so that `purge` can delete it. Return the next number."""
+        return self._log.end_segment()
 
     def purge(self, index: int) -> int:
         """Delete log segments that contain no entries after `index`.
@@ -419,6 +420,20 @@ class Store:
             return copy
 
         self._run_exclusively(prepare, lambda: done(*results))
+
+    def find_copies(self, done: Callable[[list[str]], None]) -> None:
+        """Wait until all removals are durable, then call `done` with the set-aside copies."""
+
+        def find() -> list[str]:
+            for path in filter(self._fs.exists, (self.directory, self.bodies.directory)):
+                self._fs.sync_directory(path)
+            return find_copies(self._fs, self.directory)
+
+        def purged() -> None:
+            run_operation(self._reader, find, done, self._fail)
+
+        # These are the steps of `purge`, so they end after it.
+        self.update_identity(lambda: self._run_exclusively(lambda: lambda: None, purged))
 
     def _run_exclusively(self, prepare: Callable[[], Callable[[], None]], done: Done) -> None:
         """Run the operation that `prepare` returns after all queued writes, then call `done`."""

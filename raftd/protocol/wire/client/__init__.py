@@ -103,6 +103,7 @@ from raftd.protocol.wire.client.status import (
     StatusRequest,
     StopIntent,
     StopIntentRequest,
+    VacuumStatus,
 )
 from raftd.protocol.wire.client.tubes import (
     BlockReason,

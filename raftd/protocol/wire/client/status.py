@@ -163,11 +163,23 @@ class ScrubRequest(BaseRequest, frozen=True, tag=41):
     """Request the progress of the node's check of its files. The reply is a `ScrubStatus`.
 
     With `should_start`, the node first starts a pass at full speed, unless one is running.
+    With both flags, it also starts to remove the data that has left the queue from its files.
     """
 
     since = 9
 
     should_start: bool = False
+    with_vacuum: Annotated[bool, Since(13)] = False
+
+
+class VacuumStatus(BaseMessage, frozen=True):
+    """The node's current or last vacuum. It is complete if it has ended without `problems`."""
+
+    since = 13
+
+    is_running: bool
+    remaining_files: int
+    problems: list[str]
 
 
 class ScrubStatus(BaseMessage, frozen=True, tag=66):
@@ -175,7 +187,7 @@ class ScrubStatus(BaseMessage, frozen=True, tag=66):
 
     `unrepaired_files` are the `damaged_files` that are still in use. `lost_jobs` counts the jobs
     without an intact copy on a connected member, and `lost_ids` lists up to 10,000 of them.
-    `state` is None on a single node.
+    `state` is None on a single node, and `vacuum` unless the request has `with_vacuum`.
     """
 
     since = 9
@@ -189,3 +201,4 @@ class ScrubStatus(BaseMessage, frozen=True, tag=66):
     lost_jobs: int
     lost_ids: list[int]
     state: Annotated[Agreement | None, Since(10)] = None
+    vacuum: Annotated[VacuumStatus | None, Since(13)] = None

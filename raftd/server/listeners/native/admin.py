@@ -23,6 +23,7 @@ from raftd.raft.messages import (
 )
 from raftd.server.listeners.auth.read_permissions import check_operator
 from raftd.server.listeners.connection import ClientConnection
+from raftd.server.listeners.context import ServerContext
 from raftd.server.listeners.runtime.deferreds import back_up, wait_for
 from raftd.server.node.admin import describe_admin_request
 from raftd.server.node.node import Node
@@ -113,21 +114,34 @@ async def create_backup(connection: ClientConnection) -> object:
     return w.BackupReply(snapshot.index, snapshot.size_bytes)
 
 
-async def scrub(connection: ClientConnection, clock: Clock, request: w.ScrubRequest) -> object:
+async def scrub(
+    connection: ClientConnection, clock: Clock, context: ServerContext, request: w.ScrubRequest
+) -> object:
     """Start a scrub if requested, with an audit record. Return its status, or an error."""
     node = connection.node
     if request.should_start:
         try:
             if not await _is_operator(connection).addTimeout(HELLO_TIMEOUT_S, clock):
                 return r.NotAuthorized()
-            record = _record(connection, "scrub", f"node {node.config.node}")
+            action = "vacuum" if request.with_vacuum else "scrub"
+            record = _record(connection, action, f"node {node.config.node}")
             await Deferred.fromCoroutine(record).addTimeout(HELLO_TIMEOUT_S, clock)
         except TimeoutError:
             return _NO_LEADER
         except _RecordRejected as rejected:
             return rejected.args[0]
+        if request.with_vacuum:
+            # The node has applied the audit record, and therefore all acknowledged removals.
+            try:
+                assert context.observations is not None
+                await context.observations.vacuum()
+            except OSError as error:
+                return w.Failed(AdminOutcome.INVALID, f"cannot remove the saved errors: {error}")
+            node.run_guarded(node.compaction.vacuum.start)
         node.scrub.start()
         node.wake()
     lost_ids = node.repair.lost_ids
     listed_ids = lost_ids[:MAX_LOST_IDS_LISTED]
-    return w.ScrubStatus(*node.scrub.report(), len(lost_ids), listed_ids, node.comparison.result)
+    vacuum = w.VacuumStatus(*node.compaction.vacuum.report()) if request.with_vacuum else None
+    report = node.scrub.report()
+    return w.ScrubStatus(*report, len(lost_ids), listed_ids, node.comparison.result, vacuum)

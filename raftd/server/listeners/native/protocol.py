@@ -208,7 +208,7 @@ class ClientProtocol(HelloProtocol):
                     text = f"the snapshot at index {index} is not available; start a new backup"
                     done(w.Failed(AdminOutcome.NO_SNAPSHOT, text), 0)
             case w.ScrubRequest():
-                reply = Deferred.fromCoroutine(scrub(self, self._clock, request))
+                reply = Deferred.fromCoroutine(scrub(self, self._clock, self._context, request))
                 reply.addCallback(self._start_request(id), 0)
             case _:
                 assert isinstance(request, ClusterRequest)

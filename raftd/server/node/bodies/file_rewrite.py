@@ -1,5 +1,7 @@
 """Rewrite the body files that are mostly unused, and merge small files.
 
+During a vacuum, a file is rewritten if any part of it is unused.
+
 A file is rewritten by loading its bodies into memory, from where `writer.py` writes them like new
 bodies. The next snapshot then no longer needs the file.
 """
@@ -50,6 +52,23 @@ class FileRewriter:
         self._reader = reader
         self._min_free_bytes = min_free_bytes
         self._has_room = has_room
+        #: The files that a vacuum must remove, and those among them that may have no dead space.
+        self.selected_files: set[int] = set()
+        self.unchecked_files: set[int] = set()
+
+    def select_dead_space(self) -> None:
+        """Rewrite each of the existing files that `check_file` finds to have dead space."""
+        self.selected_files, self.unchecked_files = self._files.numbers, self._files.numbers
+
+    def check_file(self, number: int) -> None:
+        """Deselect one of the `unchecked_files` if it is closed and jobs use all of its bytes."""
+        self.unchecked_files.discard(number)
+        file = self._files.closed.get(number)
+        if file is not None and self._count_live_bytes(file) >= file.size_bytes:
+            # That count includes a shared body once for each job.
+            stored = find_stored_jobs(self._node.machine, number)
+            if sum({body.offset: len(body) for _, body in stored}.values()) == file.size_bytes:
+                self.selected_files.discard(number)
 
     def select_files(self) -> Iterator[BodyFile]:
         """Yield the files to rewrite, until the snapshot cannot be delayed any longer."""
@@ -89,8 +108,8 @@ class FileRewriter:
         if file.number in self._files.damaged:
             return False
         live_bytes = self._count_live_bytes(file)
-        if 2 * live_bytes < file.size_bytes:
-            return live_bytes > 0 and self._has_room(live_bytes)
+        if 2 * live_bytes < file.size_bytes or file.number in self.selected_files:
+            return live_bytes > 0 and self._has_room(min(live_bytes, file.size_bytes))
         # Merging frees no space, so it must not bring the disk near its limit.
         is_small = file.size_bytes < self._limits.body_file_bytes * _SMALL_FILE_FRACTION
         return is_small and self._has_room(2 * (live_bytes + self._min_free_bytes))

@@ -101,6 +101,11 @@ class BodyWriter:
 
     def _prepare(self, machine: StateMachine) -> _Task[None]:
         """Make all large bodies durable. Those that arrive meanwhile stay in the snapshot."""
+        if self.rewriter.unchecked_files and self._files.open_file is not None:
+            yield self._files.close
+        for number in sorted(self.rewriter.unchecked_files):
+            self.rewriter.check_file(number)
+            yield self._measure_free_space  # lets the node apply entries between the files
         # A snapshot that is taken during the replay of an old log keeps the format of its level.
         if machine.rules.has_body_files and (yield from self._write_resident(machine)):
             for file in self.rewriter.select_files():
@@ -144,8 +149,11 @@ class BodyWriter:
                     machine.bodies.move(job, stored)
         if offset >= self._limits.body_file_bytes:
             yield self._files.close
-        yield lambda done: self._node.store.measure_free_space(partial(done, None))
+        yield self._measure_free_space
         return True
+
+    def _measure_free_space(self, done: Callable[[None], None]) -> None:
+        self._node.store.measure_free_space(partial(done, None))
 
 
 def _arrange(jobs: list[Job]) -> Iterable[list[list[Job]]]:

@@ -24,6 +24,7 @@ from raftd.server.node.monitoring.job_counts import (
     MAX_ENDED_JOBS,
     EndedJob,
     TubeChanges,
+    clear_errors,
     sum_changes,
     to_ended,
 )
@@ -262,6 +263,24 @@ class Observations:
         self._recent.pop(oldest.name, None)
         self._tube_bytes -= oldest.size_bytes
         return True
+
+    def forget_removed_jobs(self) -> Generator[None, None, None]:
+        """Remove the errors of the jobs that have left the queue, incrementally.
+
+        No sample may be in progress.
+        """
+        jobs = self._machine().jobs
+        self.errors.keep_only(jobs)
+        for id in [id for id in self.retries if id not in jobs]:
+            del self.retries[id]
+        for changes in self._observer.outcomes.pending.values():
+            clear_errors(changes.ended, jobs)
+        for count, old in enumerate(list(self._tubes.values()), 1):
+            if (series := old.unpack()).clear_errors(self._machine().jobs):
+                new = self._tubes[old.name] = replace(old, data=series.pack())
+                self._tube_bytes += new.size_bytes - old.size_bytes
+            if count % TUBES_PER_SLICE == 0:
+                yield
 
     # -- saving and loading -------------------------------------------------------------------
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Container
 
 from msgspec import Struct
 
@@ -98,6 +99,11 @@ class RecentErrors:
         minutes[minute] = minutes.get(minute, 0) + 1
         if len(minutes) > RECENT_MINUTES:
             del minutes[min(minutes)]
+
+    def keep_only(self, jobs: Container[int]) -> None:
+        """Remove the kinds whose texts do not belong to one of these jobs."""
+        for kind in [kind for kind in self.kinds.values() if kind.job not in jobs]:
+            self._remove(kind)
 
     def _insert(self, kind: ErrorKind) -> None:
         known = self._tubes.get(kind.tube, {})

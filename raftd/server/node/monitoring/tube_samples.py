@@ -8,13 +8,19 @@ takes about 20 bytes.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import NamedTuple
 
 from msgspec import Raw, Struct, field, msgpack
 
 from raftd.server.node.monitoring.figures import JobTally, SeriesPoint
-from raftd.server.node.monitoring.job_counts import MAX_ENDED_JOBS, DoneJob, EndedJob, to_ended
+from raftd.server.node.monitoring.job_counts import (
+    MAX_ENDED_JOBS,
+    DoneJob,
+    EndedJob,
+    clear_errors,
+    to_ended,
+)
 from raftd.server.node.monitoring.recent_errors import RECENT_MINUTES
 
 #: The samples per step of each resolution: 5 seconds, 1 and 10 minutes, 1 and 12 hours.
@@ -94,6 +100,12 @@ class TubeSamples(Struct, array_like=True, gc=False):
             self.done = _append(self.done, to_ended(done[-count:]), count)
         if ended:
             self.ended = _append(self.ended, ended, count)
+
+    def clear_errors(self, kept_jobs: Container[int]) -> bool:
+        """Clear the errors of the jobs not in `kept_jobs`. Return whether there were any."""
+        if has_changed := clear_errors(ended := _decode_jobs(self.ended), kept_jobs):
+            self.ended = _encode(ended)
+        return has_changed
 
     def read_jobs(self) -> tuple[list[EndedJob], list[EndedJob]]:
         """Return the jobs that have ended with and without success, oldest first."""

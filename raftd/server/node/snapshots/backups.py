@@ -67,6 +67,10 @@ class Backups:
             self._dead_space = {held: space for held, space in found if held in self._kept}
         return len(self._kept) < before
 
+    def release(self, snapshot: Snapshot) -> None:
+        """Stop keeping a snapshot. Any download of it fails."""
+        del self._kept[snapshot]
+
     def request(self, index: int, done: OnBackup) -> None:
         """Call `done` with a snapshot that contains entry `index`, or with the reason for failure.
 

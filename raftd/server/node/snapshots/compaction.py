@@ -24,6 +24,7 @@ from raftd.server.node.snapshots.damaged_files import DamagedFiles
 from raftd.server.node.snapshots.disk_space import DiskSpaceMonitor
 from raftd.server.node.snapshots.purge import LogPurge
 from raftd.server.node.snapshots.timing import SNAPSHOT_RETRY_TICKS, SnapshotTiming
+from raftd.server.node.snapshots.vacuum import Vacuum
 from raftd.server.node.state import NodeState
 from raftd.server.storage.bodies import BodyFile
 from raftd.server.storage.snapshots import Meta
@@ -50,6 +51,7 @@ class Compaction:
         self.backups = Backups(node, self._space)
         self._bodies = BodyWriter(node, copies.reader, self._space.reserved_bytes // 2)
         self.repair = BodyRepair(node, copies, self._bodies)
+        self.vacuum = Vacuum(node, self._bodies.rewriter, self.repair, self.backups)
         self.is_taking = False
         #: Number of snapshots that this process has written.
         self.written = 0
@@ -156,6 +158,7 @@ class Compaction:
             return
         tick, newest = self._raft.tick_count, self._store.snapshots.newest
         is_due = self._timing.is_due(self.repair.is_snapshot_due, self.damaged.is_snapshot_due)
+        is_due |= self.vacuum.poll()
         if not is_due and not self.backups.is_due:
             self._next_poll_tick = tick + 1  # checking in each iteration would slow down commands
             return
@@ -167,7 +170,9 @@ class Compaction:
         # This snapshot may start right after the previous one, before a tick has checked the disk
         # space.
         self.check_disk_space()
-        self._purge.includes_newest = self._timing.is_useful or self._space.is_low
+        self._purge.includes_newest = (
+            self._timing.is_useful or self._space.is_low or self.vacuum.is_running
+        )
         if self._purge.includes_newest or self._store.damaged_segments:
             self._store.end_segment()
         self.take(machine, is_due, body_files)
@@ -214,6 +219,7 @@ class Compaction:
     def _snapshot_written(self, is_due: bool, snapshot: Snapshot | None, problem: str) -> None:
         self.is_taking = False
         self.backups.taken(snapshot, problem)
+        self.vacuum.snapshot_ended()
         if snapshot is None:
             self.failures += 1
             self._timing.snapshot_failed(is_due)

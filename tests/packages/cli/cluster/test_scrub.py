@@ -102,6 +102,34 @@ def test_scrub_that_makes_progress_can_exceed_the_timeout(hosts):
     assert run("--timeout", "1").exit_code == 0
 
 
+VACUUMED = replace(CLEAN, vacuum=w.VacuumStatus(False, 0, []))
+
+
+def test_vacuum_is_awaited_even_if_other_members_have_long_finished(hosts):
+    steps = [replace(CLEAN, vacuum=w.VacuumStatus(True, count, [])) for count in range(50)]
+    hosts.update(host1=Member(1, VACUUMED), host2=Member(2, *steps, VACUUMED))
+    hosts.update(host3=Member(3, VACUUMED))
+    result = run("--vacuum", "--timeout", "1")
+    assert (result.exit_code, result.stderr) == (0, "")
+    assert [line.split()[-1] for line in result.stdout.splitlines()[1:]] == ["complete"] * 3
+
+
+@pytest.mark.parametrize(
+    ("replies", "problem"),
+    [
+        ((CLEAN,), "upgrade the node"),
+        ((VACUUMED, replace(CLEAN, vacuum=w.VacuumStatus(False, 0, ["new files"]))), "new files"),
+    ],
+)
+def test_incomplete_vacuum_fails_the_command(hosts, replies, problem):
+    hosts.update(host1=Member(1, VACUUMED), host2=Member(2, *replies), host3=Member(3, VACUUMED))
+    result = run("--vacuum", "--json")
+    (line,) = result.stderr.splitlines()
+    assert (result.exit_code, "node 2 is incomplete" in line, problem in line) == (1, True, True)
+    rows = json.loads(result.stdout)
+    assert [len(row["result"]["vacuum_problems"]) for row in rows] == [0, 1, 0]
+
+
 def test_members_are_reached_through_the_addresses_in_the_url(hosts):
     hosts["tunnel"] = hosts.pop("host2")
     assert run(url="host1:1,tunnel:1").exit_code == 0

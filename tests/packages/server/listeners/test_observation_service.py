@@ -8,6 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 from twisted.logger import capturedLogs
 
@@ -44,6 +45,28 @@ class Process(Queue):
 
     def count_failures(self) -> int:
         return self.observations.between("mail", 3_600).failed
+
+
+def test_vacuum_removes_the_errors_of_removed_jobs_from_memory_and_from_the_file(tmp_path):
+    process = Process(tmp_path, 6_000)
+    for tube in "sampled", "kept", "unsampled":
+        process.put(tube, 1)
+        process.finish(o.Bury([(id := process.reserve(tube), 0)], error=f"error of {tube}"))
+        process.observations.retries[id] = 1, f"error of {tube}".encode()
+        if tube != "kept":
+            process.finish(o.Delete([(id, 0)]))
+        if tube != "unsampled":
+            process.clock.advance(SAVE_INTERVAL_S)
+    assert b"error of sampled" in (tmp_path / "history").read_bytes()
+    done = Deferred.fromCoroutine(process.service.vacuum())
+    process.clock.advance(0)
+    assert done.result is None
+    assert b"error of sampled" not in (tmp_path / "history").read_bytes()
+    process.clock.advance(SAVE_INTERVAL_S)
+    saved = (tmp_path / "history").read_bytes()
+    assert (b"of sampled" in saved, b"of unsampled" in saved) == (False, False)
+    assert [job.error for job in process.observations.ended("kept")] == ["error of kept"]
+    assert [tube for tube, _ in process.observations.errors.kinds] == ["kept"]
 
 
 def test_stopped_node_continues_its_history_after_a_gap(tmp_path):
