@@ -100,7 +100,8 @@ def list_items(model: Model) -> list[KeptItem]:
             items.append(KeptItem("results", owner, order, _RECORD, id, *_measure(job), tube))
     for id, row in model.history.items():
         tube, size = row["tube"], history.measure(row)
-        items.append(KeptItem("history", tube, row["number"], _HISTORY, id, size, 0, tube))
+        if row["number"]:
+            items.append(KeptItem("history", tube, row["number"], _HISTORY, id, size, 0, tube))
     return items if model.level < LEVEL else items + list_sets(model) + _list_errors(model)
 
 

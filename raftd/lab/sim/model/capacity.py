@@ -60,7 +60,8 @@ class RequestCost:
     def add_put(self, model: Model, put: Any, tubes: list[str]) -> RequestCost:
         self.other += text_bytes(put.key)
         self.may_overfill |= put.may_overfill
-        unique = text_bytes(put.unique[0]) if put.unique else 0
+        key = put.unique[0] if put.unique else ""
+        unique = text_bytes(key)
         for tube in tubes:
             if tube not in self.growth and tube not in model.tubes():
                 self.other, self.memory = self.other + len(tube), self.memory + 900
@@ -82,6 +83,7 @@ class RequestCost:
                 sizes = (340, 450, 460 + unique, 250, 119, 660)
                 self.memory += sum(size for size, on in zip(sizes, options, strict=True) if on)
                 self.memory += 100 * put.is_buried
+                self.memory += history.measure_new_draft(model, tube, body, key)
                 if put.unique and any(put.unique[5:]):
                     self.memory += lasting_key_bytes(tube, put.unique[0])
         return self
@@ -98,6 +100,7 @@ class RequestCost:
         )
         self.memory -= 110 * bool(find_parent(model, job)) + link_keys_bytes(job["link_keys"])
         self.memory -= 80 * bool(job["depth"]) + journal_bytes(job)
+        self.memory -= history.measure_draft(model, job)
         self.disk -= large_bytes(job["body"])
         if job["tube"] in self.growth:
             jobs, size = self.growth[job["tube"]]
@@ -273,7 +276,7 @@ def _measure(model: Model) -> int:
         disk += large_bytes(job["body"])
         stored += 350 + body_bytes(job["body"]) + 250 * bool(job["group"]) + journal_bytes(job)
         stored += details_bytes(job["headers"], job["time_limit"]) + 50 * bool(job["ttl"])
-        stored += traits_bytes(job["traits"])
+        stored += traits_bytes(job["traits"]) + history.measure_draft(model, job)
         stored += text_bytes(job["unique"]) + 60 * bool(job["unique"] and not job["dead_reason"])
         stored += (
             110 * bool(job["parent"]) + 80 * bool(job["depth"]) + link_keys_bytes(job["link_keys"])

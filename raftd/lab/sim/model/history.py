@@ -1,6 +1,7 @@
 """Reference model of the history of tubes, of lasting keys, and of the expiry of dead jobs.
 
-`model.history` maps a job's id to the fields of its record. A draft has no outcome.
+`model.history` maps a job's id to the fields of its record. A draft has no outcome. From
+level 13, its number is 0, and it counts with its job.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from raftd.lab.sim.model.sizes import Job, Model
 #: The delay after which the expiry of a dead job that a worker has reserved is tried again.
 _RECHECK_MS = 10_000
 _MAX_CHECKPOINTS = 1_000
+_COUNTED_DRAFTS_LEVEL = 13
 _DRAFT: dict[str, Any] = {
     **dict.fromkeys(("number", "tube", "body", "unique"), None),
     "outcome": "",
@@ -38,10 +40,29 @@ def _add(model: Model, id: int, **fields: Any) -> None:
     model.history[id] = _DRAFT | {"number": model.last_record, **fields}
 
 
+def _to_draft(model: Model, tube: str, body: bytes, unique: str) -> dict[str, Any]:
+    is_needed = _find_retention(model, tube) and (unique or sizes.large_bytes(body))
+    return {"tube": tube, "body": body[:4_096], "unique": unique} if is_needed else {}
+
+
 def job_put(model: Model, job: Job) -> None:
     model.history.pop(job["id"], None)
-    if _find_retention(model, job["tube"]) and (job["unique"] or sizes.large_bytes(job["body"])):
-        _add(model, job["id"], tube=job["tube"], body=job["body"][:4_096], unique=job["unique"])
+    draft = _to_draft(model, job["tube"], job["body"], job["unique"])
+    if draft and model.level >= _COUNTED_DRAFTS_LEVEL:
+        model.history[job["id"]] = _DRAFT | draft | {"number": 0}
+    elif draft:
+        _add(model, job["id"], **draft)
+
+
+def measure_new_draft(model: Model, tube: str, body: bytes, unique: str) -> int:
+    draft = _to_draft(model, tube, body, unique)
+    return measure(_DRAFT | draft) if draft and model.level >= _COUNTED_DRAFTS_LEVEL else 0
+
+
+def measure_draft(model: Model, job: Job) -> int:
+    """Return the memory of the draft that counts with a job."""
+    row = model.history.get(job["id"])
+    return measure(row) if row and not row["number"] else 0
 
 
 def job_removed(model: Model, job: Job, outcome: str | None) -> None:

@@ -273,6 +273,9 @@ def _record_lacks_a_large_body(original: Any) -> Any:
     return lambda *_: None
 
 
+disable_rule("draft of a record can be evicted", "counts_drafts", _HISTORY)
+
+
 @mutant("record never expires", JobRecords, "remove_expired", focus=_HISTORY)
 def _record_never_expires(original: Any) -> Any:
     return lambda self, now_ms: False

@@ -74,6 +74,7 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
         stored_bytes += len(policies.tubes) * sizes.POLICY
         stored_bytes += len(policies.declarations) * sizes.DECLARATION
         stored_bytes += policies.lasting.size_bytes + policies.finished.lasting_bytes
+        stored_bytes += policies.history.draft_bytes
     if queue.schedules.by_name:
         stored_bytes += len(queue.schedules.by_name) * sizes.SCHEDULE + queue.schedules.body_bytes
     if queue.access.is_enabled:

@@ -14,6 +14,7 @@ from raftd.server.jobs.capacity import sizes
 from raftd.server.jobs.containers import lasting_keys
 from raftd.server.jobs.model.job import Job, ResultRecord
 from raftd.server.jobs.state import Queue
+from raftd.server.jobs.tracking import history
 from raftd.server.jobs.workflows import parents_and_replacements
 
 Rejection = r.JobTooBig | r.OutOfMemory | r.OverQuota | r.TubeFull
@@ -49,11 +50,13 @@ class Cost(Struct, gc=False):
         """`memory_bytes`, plus the memory for recording each new job's pipeline depth, if any."""
         return self.memory_bytes + (self.jobs * sizes.DEPTH if self.depth else 0)
 
-    def add_bodies(self, queue: Queue, tube: str, lengths: Sequence[int], delay_ms: int) -> None:
+    def add_bodies(
+        self, queue: Queue, tube: str, lengths: Sequence[int], delay_ms: int, unique: str = ""
+    ) -> None:
         """Add the cost of jobs without options in `tube`, one for each body size in `lengths`.
 
         A nonzero `delay_ms` adds the memory of their timers. A tube that does not exist yet is
-        counted too, once.
+        counted too, once, and so are the drafts in a tube with a history, with the key `unique`.
         """
         count = len(lengths)
         if count == 1:  # `sum` and `max` are slow
@@ -69,6 +72,8 @@ class Cost(Struct, gc=False):
             large = [length for length in lengths if length >= MIN_STORED_BODY_BYTES]
             self.memory_bytes += len(large) * sizes.LARGE_BODY - sum(large)
             self.disk_bytes += sum(large)
+        if queue.policies.histories:
+            self.memory_bytes += history.measure_drafts(queue, tube, lengths, unique)
         if delay_ms:
             self.memory_bytes += count * (sizes.ACTIVITY + sizes.ACTIVITY_MARGIN)
             self.memory_bytes += count * (sizes.TIMER + sizes.DELAYED)
@@ -89,8 +94,9 @@ class Cost(Struct, gc=False):
         """
         jobs = put.jobs
         lengths = [len(jobs[0].body)] if len(jobs) == 1 else list(map(len, map(_BODY, jobs)))
+        unique = put.unique.key if put.unique is not None else ""
         for tube in tubes:
-            self.add_bodies(queue, tube, lengths, jobs[0].delay_ms if jobs else 0)
+            self.add_bodies(queue, tube, lengths, jobs[0].delay_ms if jobs else 0, unique)
         text = memory = 0  # of each job
         for table in queue.side_tables.options:
             if (row := table.to_row(put)) is not None:
@@ -159,6 +165,8 @@ class Cost(Struct, gc=False):
                 self.memory_bytes -= table.measure(row)[1]
         if (journal := workflows.journals.get(job.id)) is not None:
             self.memory_bytes -= workflows.journals.measure(journal)[1]
+        if queue.policies.history.draft_bytes:
+            self.memory_bytes -= queue.policies.history.measure_draft(job.id)
         if job.id in workflows.depths:
             self.memory_bytes -= sizes.DEPTH
         if job.id in workflows.members:

@@ -2,7 +2,8 @@
 
 Records are kept data like results: they expire after the policy's `retain_ms`, and are evicted when
 they exceed their budget (`capacity/budgets.py`). Their owner is their tube, so that a busy tube
-cannot displace the history of a quiet one.
+cannot displace the history of a quiet one. A draft is part of its job instead: it counts toward the
+memory limit, and is never evicted.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class JobRecord(Struct, frozen=True, array_like=True, gc=False, forbid_unknown_f
 
     A record without an `outcome` is a *draft* for a job that still exists. It has what may be
     unavailable when the job ends: a large body, which moves to a file, and a unique key, which can
-    be freed.
+    be freed. Its `number` is 0, except without `Rules.counts_drafts`: it is then kept data too.
     """
 
     since = 12
@@ -81,11 +82,18 @@ class JobRecords:
         #: (tube, unique key, id)
         self.keys: SortedPages[tuple[str, str, int]] = SortedPages()
         self.last_number = 0
+        #: The memory of the drafts that count with their jobs.
+        self.draft_bytes = 0
 
     def find(self, id: int, now_ms: int) -> JobRecord | None:
         """Return the record of a job that has ended, unless it has expired."""
         record = self.by_id.get(id)
         return record if record is not None and now_ms < record.until_ms else None
+
+    def measure_draft(self, id: int) -> int:
+        """Return the memory of the draft that counts with a job, or 0 if it has none."""
+        record = self.by_id.get(id)
+        return record.measure() if record is not None and not record.number else 0
 
     def find_unique(self, tube: str, key: str) -> int:
         """Return the id of the newest job that has or had a unique key, or 0."""
@@ -115,6 +123,9 @@ class JobRecords:
             self.expiring.add((record.until_ms, id))
         if record.unique:
             self.keys.add((record.tube, record.unique, id))
+        if not record.number:
+            self.draft_bytes += record.measure()
+            return
         index, kept = _FINISHED if record.outcome else _DRAFTS, self._kept
         kept.add(kept.history, record.tube, index, (record.number, id), record.measure())
         kept.count_tube(kept.history, record.tube, record.tube, 1)
@@ -128,13 +139,16 @@ class JobRecords:
             self.expiring.remove((record.until_ms, id))
         if record.unique:
             self.keys.remove((record.tube, record.unique, id))
+        if not record.number:
+            self.draft_bytes -= record.measure()
+            return record
         index, kept = _FINISHED if record.outcome else _DRAFTS, self._kept
         kept.count_tube(kept.history, record.tube, record.tube, -1)
         kept.remove(kept.history, record.tube, index, (record.number, id), record.measure())
         return record
 
     def evict_oldest(self, tube: str) -> None:
-        """Remove the oldest record or draft of a tube, which must have one."""
+        """Remove the oldest of a tube's records that are kept data. It must have one."""
         lists = self._kept.history.holdings[tube].items.values()
         self.forget(min(items.at(0) for items in lists if items)[1])
 

@@ -147,6 +147,8 @@ class Rules(Struct, frozen=True):
     cleans_up: Annotated[bool, Since(13)]
     #: At the memory limit, workflows pause between their steps, so that a few can finish.
     favors_workflows: Annotated[bool, Since(13)]
+    #: The draft of a record counts toward the memory limit with its job, and is never evicted.
+    counts_drafts: Annotated[bool, Since(13)]
 
 
 @cache

@@ -61,8 +61,22 @@ def job_put(queue: Queue, job: Job, unique: str = "") -> None:
     if (unique or len(job.body) >= MIN_STORED_BODY_BYTES) and is_kept(job.tube):
         assert isinstance(job.body, bytes)
         table, body = queue.policies.history, job.body[:MAX_RECORDED_BODY_BYTES]
-        table.last_number += 1
-        table.add(job.id, JobRecord(table.last_number, job.tube.name, body, unique))
+        number = 0
+        if not queue.rules.counts_drafts:
+            number = table.last_number = table.last_number + 1
+        table.add(job.id, JobRecord(number, job.tube.name, body, unique))
+
+
+def measure_drafts(queue: Queue, tube: str, lengths: Iterable[int], unique: str) -> int:
+    """Return the memory that `job_put` would add to jobs with bodies of these lengths."""
+    if not queue.rules.counts_drafts or not is_kept(queue.tubes.get(tube)):
+        return 0
+    empty_bytes = JobRecord(0, tube, b"", unique).measure()
+    return sum(
+        empty_bytes + min(length, MAX_RECORDED_BODY_BYTES)
+        for length in lengths
+        if unique or length >= MIN_STORED_BODY_BYTES
+    )
 
 
 def job_leaving(

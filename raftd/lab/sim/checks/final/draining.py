@@ -207,7 +207,7 @@ def _check_idle(application: Application) -> None:
     left_bytes -= sum(each.measure() for each in extras if each is not None)
     left_bytes += results.lasting_bytes + machine.policies.lasting.expiring.count
     drafts = (row for row in machine.policies.history.by_id.values() if not row.outcome)
-    left_bytes -= sum(draft.measure() for draft in drafts)
+    left_bytes -= sum(draft.measure() for draft in drafts if draft.number)
     is_empty = not left_bytes and not machine.result_records.by_tube
     require(is_empty, "I53", f"an idle cluster keeps {left_bytes} bytes of results and keys")
 

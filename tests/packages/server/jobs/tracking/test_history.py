@@ -15,11 +15,12 @@ from raftd.server.jobs.model.job import StoredBody
 from raftd.server.jobs.tracking.search import select_jobs, select_records
 from raftd.server.listeners.native.finished_jobs import find_former_holder
 from tests.packages.server.jobs.auth.harness import ROOT
-from tests.packages.server.jobs.capacity.harness import HOUR_MS, LIMIT, Tenants
+from tests.packages.server.jobs.capacity.harness import HOUR_MS, LIMIT, PRODUCER, Tenants
 from tests.packages.server.jobs.tracking.harness import HEADERS
 from tests.packages.server.jobs.workflows.harness import Flows, new_job
 
 HISTORY = Policy(retain_ms=HOUR_MS, has_history=True)
+LARGE = b"x" * 2_000
 
 
 def find(queue, id):
@@ -194,6 +195,43 @@ def test_newest_records_remain_when_results_fill_their_budget(tenants):
     ids = [tenants.finish(bytes(4_000)) for _ in range(40)]
     assert tenants.result(ids[0]) is None
     assert all(tenants.machine.policies.history.find(id, tenants.now) for id in ids[-10:])
+
+
+def put_large(queue, tube="mail", count=1, **options):
+    return queue.perform(o.Put(tube, [new_job(LARGE)] * count, **options), PRODUCER)
+
+
+def test_record_has_its_body_and_key_although_the_history_was_full_while_it_waited(tenants):
+    id = put_large(tenants, unique=o.Unique("key")).first
+    for _ in range(100):
+        tenants.perform(o.CancelJobs([put_large(tenants).first]))
+    tenants.restart()
+    tenants.perform(o.CancelJobs([id]))
+    history = tenants.machine.policies.history
+    assert history.find(id + 1, tenants.now) is None
+    record = history.find(id, tenants.now)
+    assert (record.body, record.unique, history.draft_bytes) == (LARGE, "key", 0)
+
+
+def test_backlog_of_large_jobs_is_limited_and_leaves_the_newest_records(tenants):
+    ids = [tenants.finish(b"") for _ in range(10)]
+    assert type(put_large(tenants, count=80)) is r.JobTooBig
+    while type(put_large(tenants, count=5)) is r.InsertedMany:
+        assert tenants.machine.usage.queue_bytes <= LIMIT
+    history = tenants.machine.policies.history
+    assert LIMIT / 2 < len(tenants.machine.jobs) * len(LARGE) < history.draft_bytes < LIMIT
+    assert all(history.find(id, tenants.now) for id in ids)
+    tenants.restart()
+
+
+def test_job_can_be_replaced_in_a_full_tube_with_a_history(tenants):
+    unique = o.Unique("key", replaces=True)
+    put_large(tenants, unique=unique)
+    tenants.fill()
+    usage = tenants.machine.usage.queue_bytes
+    small = o.Put("mail", [new_job(LARGE[:600])], unique=unique)
+    assert type(tenants.perform(small, PRODUCER)) is r.InsertedMany
+    assert tenants.machine.usage.queue_bytes == usage - len(LARGE) + 600
 
 
 def test_history_takes_no_room_from_jobs(tenants):
