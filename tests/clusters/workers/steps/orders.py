@@ -170,10 +170,11 @@ class Order:
 async def fulfil(number: int) -> dict[str, str]:
     order = Order(number)
     try:
-        if os.environ["SHOP_VERSION"] == "2":  # in an older job, this step can raise Cancelled
-            await order.run("audit")
         await order.prepare()
-        end = await order.deliver(await order.ask())
+        value = await order.ask()
+        if os.environ["SHOP_VERSION"] == "2":  # an older job can have passed this place
+            await order.run("audit")
+        end = await order.deliver(value)
     except Cancelled:
         await order.run("refund")
         await sleep("settle", 0.3)
