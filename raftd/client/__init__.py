@@ -74,6 +74,7 @@ if TYPE_CHECKING:
         Step,
         StepValues,
         UniquePutResult,
+        WorkerInfo,
     )
     from raftd.client.retry import Duration, Retry
     from raftd.protocol.schema.figures import Figures
@@ -164,6 +165,7 @@ __all__ = [
     "UniquePutResult",
     "Unreachable",
     "Until",
+    "WorkerInfo",
 ]
 
 # Hidden from type checkers, which would otherwise accept any name. They use the imports above.

@@ -32,6 +32,7 @@ from raftd.client.calls import jobs as job_calls
 from raftd.client.calls import puts as put_calls
 from raftd.client.calls import schedules as schedule_calls
 from raftd.client.calls import tubes as tube_calls
+from raftd.client.calls import workers as worker_calls
 from raftd.client.calls.arguments import Body, Key, milliseconds
 from raftd.client.calls.attempts import RequestWait, TaskAttempt
 from raftd.client.calls.base import Call, Cursor, Page, T
@@ -70,6 +71,7 @@ from raftd.client.results import (
     Step,
     StepValues,
     UniquePutResult,
+    WorkerInfo,
 )
 from raftd.client.retry import Duration
 from raftd.client.verdicts import VERDICTS
@@ -79,6 +81,7 @@ from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.figures import Figures
 from raftd.protocol.schema.operations import Action, QueuedState, Selection
 from raftd.protocol.schema.search import SearchOutcome, SearchState
+from raftd.protocol.schema.worker_ids import NO_WORKER
 from raftd.protocol.wire.policy_document import PolicyDocument, TubePolicy
 from raftd.protocol.wire.schedule_document import ScheduleDocument
 
@@ -849,6 +852,10 @@ class TwistedClient(TwistedDriver):
     def tubes(self, after: str = "", *, only_declared: bool = False) -> Deferred[list[Stats]]:
         """Return statistics for all tubes in name order, starting after the name `after`."""
         return self._paginate(partial(tube_calls.tubes, only_declared), after)
+
+    def workers(self) -> Deferred[list[WorkerInfo]]:
+        """Return the clients that hold jobs or wait for them in the tubes that you can read."""
+        return self._paginate(worker_calls.workers, NO_WORKER)
 
     @as_deferred_list
     async def _paginate(

@@ -12,6 +12,7 @@ from raftd.client.errors import ResultGone
 from raftd.protocol.schema import replies as r
 from raftd.protocol.wire.client import BlockReason, WaitReason
 from raftd.protocol.wire.schedule_document import ScheduleState
+from raftd.protocol.wire.worker_document import WorkerDocument
 
 T = TypeVar("T")
 
@@ -376,6 +377,16 @@ class ScheduleInfo(ScheduleState[datetime], frozen=True):
     job, and `skipped` counts those that did not. An occurrence is skipped, for example, if it was
     missed, if the previous job was unfinished, or if the tube was full. `body_omitted` indicates
     that `schedule.body` is empty because listings omit bodies.
+    """
+
+
+class WorkerInfo(WorkerDocument):
+    """A client that holds jobs or waits for them. Unreadable tubes and their jobs are omitted.
+
+    `id` identifies its session, and `name` is the name of the client, or "". `user` is None unless
+    you are an operator or that user. `node` is None while the worker is disconnected. `reserved` is
+    the number of its jobs, including prefetched jobs, and `jobs` has the ids of the ten oldest.
+    `running_for_s` is the longest running time among them, or None if no job has started.
     """
 
 

@@ -272,7 +272,7 @@ def is_displaced(client: Client, tasks: list[Declaration]) -> bool:
         return False
     after = (0, 0, internal.find_session_number(client))
     while True:
-        page = internal.call(client, worker_calls.workers(after))
+        page = internal.call(client, worker_calls.read_page(after))
         # The workers of the other protocols follow the client sessions, and declare nothing.
         if any(each.id[:2] == after[:2] and digests.keys() & each.tubes for each in page.workers):
             return False

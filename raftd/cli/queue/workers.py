@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 import click
 
@@ -11,9 +11,10 @@ from raftd.cli.support.output import JsonFormat, json_rows, print_table, stream_
 from raftd.cli.support.times import format_span
 from raftd.common.errors import CommandRefused
 from raftd.common.reporting import printable
-from raftd.protocol.schema.worker_ids import NO_WORKER, format_worker_id, parse_worker_id
-from raftd.protocol.wire.client import WorkerInfo
-from raftd.protocol.wire.worker_document import WorkerDocument
+from raftd.protocol.schema.worker_ids import parse_worker_id
+
+if TYPE_CHECKING:
+    from raftd.client import WorkerInfo
 
 _HEADINGS = ("id", "name", "user", "node", "state", "jobs", "oldest", "running", "tubes")
 
@@ -35,21 +36,10 @@ def workers(id: str | None, form: JsonFormat | None, cluster: ClusterClient) -> 
             raise click.UsageError("--end and --json cannot be combined")
         _end_session(cluster, id)
     elif form is not None:
-        stream_rows(map(WorkerDocument.from_info, _read_workers(cluster)), form)
+        stream_rows(cluster.client.workers(), form)
     else:
-        rows = map(_to_row, _read_workers(cluster))
+        rows = map(_to_row, cluster.client.workers())
         print_table(_HEADINGS, rows, right=("node", "jobs", "oldest", "running"))
-
-
-def _read_workers(cluster: ClusterClient) -> Iterator[WorkerInfo]:
-    from raftd.client import internal
-    from raftd.client.calls import workers as calls
-
-    after, has_more = NO_WORKER, True
-    while has_more:
-        page = internal.call(cluster.client, calls.workers(after))
-        yield from page.workers
-        after, has_more = page.after, page.has_more
 
 
 def _end_session(cluster: ClusterClient, text: str) -> None:
@@ -67,13 +57,13 @@ def _end_session(cluster: ClusterClient, text: str) -> None:
 
 def _to_row(worker: WorkerInfo) -> tuple[object, ...]:
     return (
-        format_worker_id(worker.id),
+        worker.id,
         printable(worker.name) or "-",
         worker.user or "-",
         worker.node or "-",
         worker.state,
         f"{worker.reserved:,}",
         worker.jobs[0] if worker.jobs else "-",
-        "-" if worker.running_ms is None else format_span(worker.running_ms),
+        "-" if worker.running_for_s is None else format_span(round(worker.running_for_s * 1000)),
         " ".join(worker.tubes),
     )

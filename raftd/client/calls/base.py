@@ -23,7 +23,7 @@ from raftd.protocol.wire.validation import describe_missing_retention, find_prob
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 #: The name or id after which a page starts.
-Cursor = TypeVar("Cursor", str, int)
+Cursor = TypeVar("Cursor")
 #: The items of one reply, and the cursor of the next page (None on the last page).
 Page = tuple[list[T], Cursor | None]
 

@@ -15,8 +15,6 @@ from importlib import import_module
 import pytest
 
 from raftd.client import Client, TooLarge
-from raftd.client.calls import workers as worker_calls
-from raftd.protocol.schema.worker_ids import NO_WORKER
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.clusters.frameworks.harness import kill
 from tests.packages.client.harness import SHORT_TIME_LIMIT, wait_for_states
@@ -255,8 +253,7 @@ def test_killed_worker_and_leader_lose_no_tasks(celery, queue):
     """
 
     def count_connected():
-        found = queue._call(worker_calls.workers(NO_WORKER)).workers
-        return sum(worker.node != 0 and "celery" in worker.tubes for worker in found)
+        return sum(each.node is not None and "celery" in each.tubes for each in queue.workers())
 
     second = celery.start_worker("second")
     values = list(range(CHORD_SIZE))

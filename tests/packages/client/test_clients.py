@@ -286,6 +286,14 @@ def test_pause_and_tubes(queue, tube):
     assert names == sorted(names)
 
 
+def test_workers_lists_the_holder_of_a_job(queue, tube):
+    id = queue.put(tube, "a")
+    job = queue.reserve(tube)
+    (worker,) = (worker for worker in queue.workers() if id in worker.jobs)
+    assert (worker.name, worker.state, worker.reserved) == (queue.peek(id).worker, "connected", 1)
+    job.delete()
+
+
 def test_tube_policy(queue, tube):
     """A policy can be set and read, applies to jobs, and is protected by its version."""
     assert queue.policy(tube) is None

@@ -93,6 +93,7 @@ class _Synchronous:
     policies = partialmethod(_collect, "policies")
     schedules = partialmethod(_collect, "schedules")
     tubes = partialmethod(_collect, "tubes")
+    workers = partialmethod(_collect, "workers")
 
 
 def _run_in_asyncio() -> Callable[[Callable[[], Any]], Any]:

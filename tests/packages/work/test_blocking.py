@@ -177,7 +177,7 @@ def test_lost_job_is_not_replaced_while_its_handler_runs(queue, workers):
     workers.wait_for("begun wait 1")
 
     def find_worker():
-        listed = queue._call(calls.workers(NO_WORKER)).workers
+        listed = queue._call(calls.read_page(NO_WORKER)).workers
         return next((worker.id for worker in listed if workers.tube in worker.tubes), None)
 
     assert queue._call(calls.end_worker(find_worker()))
