@@ -3,30 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 import pytest
 
-if TYPE_CHECKING:
-    from raftd.testing.scratch_node import ScratchNode
-
-
-@pytest.fixture(scope="session")
-def _raftd_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ScratchNode]:
-    from raftd.testing.scratch_node import ScratchNode
-
-    node = ScratchNode(tmp_path_factory.mktemp("raftd"))
-    yield node
-    node.close()
-
 
 @pytest.fixture
-def raftd_url(_raftd_node: ScratchNode, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Return the URL of an empty raftd node. During the test, $RAFTD_URL and each `App` use it."""
-    from raftd.work.startup.application import WorkerApplication
+def raftd_url(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """Run the test within `empty_node`, and return the URL of the node."""
+    from raftd.testing.scratch_node import VARIABLES, empty_node
 
-    monkeypatch.setattr(WorkerApplication, "test_url", _raftd_node.url)
-    monkeypatch.setenv("RAFTD_URL", _raftd_node.url)
-    monkeypatch.delenv("RAFTD_TOKEN", raising=False)  # it belongs to another cluster
-    _raftd_node.reset()
-    return _raftd_node.url
+    # `monkeypatch` is undone last. If the test patches a variable too, it would otherwise restore
+    # the value from within the block.
+    for name in VARIABLES:
+        monkeypatch.setenv(name, "")
+    with empty_node() as url:
+        yield url

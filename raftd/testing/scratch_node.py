@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import atexit
+import os
 import re
 import shutil
 import subprocess
-from contextlib import closing
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from functools import cache
 from http.client import HTTPConnection
 from pathlib import Path
 
@@ -14,16 +19,59 @@ from raftd.common.errors import RaftdError
 from raftd.protocol.connection.admin import AdminConnection
 from raftd.protocol.wire import client as w
 from raftd.testing.local_cluster import LocalCluster, wait_for
+from raftd.work.startup.application import WorkerApplication
 
 _TIMEOUT_S = 20.0
 #: A metric without labels.
 _SAMPLE = re.compile(r"^(\w+) (\S+)$", re.MULTILINE)
-#: A shell script that kills the process `$0` when its own standard input is closed.
-_KILL_AT_END_OF_INPUT = 'read line; kill -KILL "$0"'
+#: A shell script that kills the process `$0` and removes the directory `$1` when its own standard
+#: input is closed.
+_KILL_AT_END_OF_INPUT = 'read line; kill -KILL "$0"; rm -rf "$1"'
+#: The environment variables that `empty_node` changes.
+VARIABLES = ("RAFTD_URL", "RAFTD_TOKEN")
+
+
+@contextmanager
+def empty_node() -> Iterator[str]:
+    """Return a context manager that provides the URL of an empty raftd node.
+
+    Within the block, $RAFTD_URL and each `App` use the node, and $RAFTD_TOKEN is unset. With
+    unittest or Django, pass the context manager to `enterContext` or `enterClassContext`.
+
+    A process has one node, which starts at the first use and stops when the process exits. Each
+    block empties it at the start, including a block within another block.
+    """
+    node = _find_node(os.getpid())
+    node.reset()
+    variables = {name: os.environ.pop(name) for name in VARIABLES if name in os.environ}
+    test_url = WorkerApplication.test_url
+    os.environ["RAFTD_URL"] = WorkerApplication.test_url = node.url
+    try:
+        yield node.url
+    finally:
+        WorkerApplication.test_url = test_url
+        for name in VARIABLES:
+            os.environ.pop(name, None)
+        os.environ.update(variables)
+
+
+@cache
+def _find_node(pid: int) -> ScratchNode:
+    """Return the node of the process `pid`. Parallel test runners fork, and must not share it."""
+    directory = Path(tempfile.mkdtemp(prefix="raftd-"))
+    node = ScratchNode(directory)
+
+    @atexit.register
+    def remove_node() -> None:
+        if os.getpid() == pid:
+            node.close()
+            shutil.rmtree(directory, ignore_errors=True)
+
+    return node
 
 
 class ScratchNode:
-    """A node with its files in `directory`. Its URL never changes."""
+    """A node that owns `directory`, and keeps its files there. Its URL never changes."""
 
     def __init__(self, directory: Path) -> None:
         self._cluster = LocalCluster(directory, 1, min_free_disk_bytes=0)
@@ -48,9 +96,10 @@ class ScratchNode:
         shutil.rmtree(self._cluster.directory / "data", ignore_errors=True)
         self._schedule_version = 0
         self._cluster.start(1)
-        # The guard stops the node if the test process is killed.
+        # The guard cleans up if the test process is killed, or exits without running `atexit`.
+        pid = self._cluster.running[1].process.pid
         self._guard = subprocess.Popen(
-            ["/bin/sh", "-c", _KILL_AT_END_OF_INPUT, str(self._cluster.running[1].process.pid)],
+            ["/bin/sh", "-c", _KILL_AT_END_OF_INPUT, str(pid), self._cluster.directory],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,

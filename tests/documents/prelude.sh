@@ -104,9 +104,6 @@ start_django_project() {
   fi
   cat settings.py >>shop/settings.py
   python manage.py migrate auth
-  # pytest-django would do this.
-  export DJANGO_SETTINGS_MODULE=shop.settings
-  echo 'import django; django.setup()' >conftest.py
 }
 
 # Write cluster.yaml for three hosts.

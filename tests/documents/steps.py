@@ -117,9 +117,6 @@ STEPS: dict[str, dict[str, Step]] = {
     "docs/frameworks/django.md": {
         "pip install": _INSTALL,
         "ID=": Step(before="start_node; start_django_project"),
-        "pytest": Step(
-            before="export PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 PYTEST_PLUGINS=raftd.testing"
-        ),
     },
     "docs/frameworks/dramatiq.md": {
         "pip install": _INSTALL,

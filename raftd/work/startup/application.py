@@ -12,7 +12,7 @@ from raftd.work.startup.lifespans import Lifespans
 class WorkerApplication(ABC):
     """A set of tubes with their handlers, and the steps that precede the first job."""
 
-    #: Replaces `url` in a test. The fixture `raftd_url` sets it for all applications.
+    #: Replaces `url` in a test. `raftd.testing.empty_node` sets it for all applications.
     test_url: str | None = None
     _url: str | None
 

@@ -1,4 +1,4 @@
-"""The node behind the fixture `raftd_url`, and the pytest plugin."""
+"""The node behind `empty_node`, and the pytest plugin."""
 
 from __future__ import annotations
 
@@ -93,6 +93,56 @@ def test_killed(raftd_url):
     open("url", "w").write(raftd_url)
     os.kill(os.getpid(), signal.SIGKILL)
 """
+
+
+UNITTEST_TESTS = """
+import os, sys, unittest
+sys.modules["pytest"] = None
+from raftd.client import Client
+from raftd.testing import empty_node
+
+def put_and_count():
+    with Client() as queue:
+        queue.put("mail", "a")
+        return queue.stats("mail").ready
+
+class EachTest(unittest.TestCase):
+    def setUp(self):
+        self.url = self.enterContext(empty_node())
+
+    def test_first(self):
+        assert (os.environ["RAFTD_URL"], os.environ.get("RAFTD_TOKEN")) == (self.url, None)
+        assert put_and_count() == 1
+
+    test_second = test_first
+
+class WholeClass(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.enterClassContext(empty_node())
+
+    def test_first(self):
+        assert put_and_count() == 1
+
+    def test_second(self):
+        assert put_and_count() == 2
+
+def tearDownModule():
+    assert (os.environ.get("RAFTD_URL"), os.environ["RAFTD_TOKEN"]) == (None, "other")
+"""
+
+
+def test_empty_node_works_without_pytest_and_leaves_no_files(tmp_path):
+    (tmp_path / "test_application.py").write_text(UNITTEST_TESTS)
+    environment = os.environ | {"RAFTD_TOKEN": "other", "TMPDIR": str(tmp_path)}
+    environment.pop("RAFTD_URL", None)
+    command = [sys.executable, "-Werror", "-m", "unittest"]
+    result = subprocess.run(
+        command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=120
+    )
+    assert "Ran 4 tests" in result.stderr
+    assert result.stderr.endswith("\nOK\n"), result.stderr
+    assert not list(tmp_path.glob("raftd-*"))
 
 
 def run_pytest(directory, *arguments):
