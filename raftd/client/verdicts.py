@@ -13,6 +13,7 @@ from typing import SupportsFloat
 from raftd.client.retry import Duration, to_seconds
 from raftd.common.errors import reduce_error
 from raftd.common.exit_signals import STOP_SIGNALS
+from raftd.common.reporting import format_exact_seconds
 from raftd.protocol.schema.operations import Fail, Release
 
 
@@ -28,7 +29,7 @@ class Snooze(Exception):
 
     def __init__(self, seconds: Duration) -> None:
         self.seconds = _check_delay(seconds)
-        super().__init__(f"retry in {self.seconds:g} s")
+        super().__init__(f"retry in {format_exact_seconds(self.seconds)}")
 
     __reduce__ = reduce_error
 
@@ -48,7 +49,7 @@ class Retry(Exception):
     def __init__(self, seconds: Duration, error: BaseException | str = "") -> None:
         self.seconds = _check_delay(seconds)
         self.error = error
-        super().__init__(str(error) or f"retry in {self.seconds:g} s")
+        super().__init__(str(error) or f"retry in {format_exact_seconds(self.seconds)}")
 
     __reduce__ = reduce_error
 

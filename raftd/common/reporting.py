@@ -1,4 +1,4 @@
-"""The progress of a long task, and ids, commands and untrusted text in messages."""
+"""The progress of a long task, and ids, durations, commands and untrusted text in messages."""
 
 from __future__ import annotations
 
@@ -35,6 +35,15 @@ def format_command(*arguments: object) -> str:
     raftd tube clear 'results;shop' ready
     """
     return shlex.join(["raftd", *map(str, arguments)])
+
+
+def format_exact_seconds(seconds: float) -> str:
+    """Format a duration to the millisecond. The format `g` would use an exponent from 12 days on.
+
+    >>> format_exact_seconds(2_592_000), format_exact_seconds(0.25)
+    ('2592000 s', '0.25 s')
+    """
+    return f"{seconds:.3f}".rstrip("0").rstrip(".") + " s"
 
 
 def printable(text: str) -> str:

@@ -21,6 +21,7 @@ import yaml
 
 from raftd.common import exit_signals
 from raftd.common.errors import LocalError, NoReply
+from raftd.common.reporting import format_exact_seconds
 from raftd.common.system import IS_LINUX
 from raftd.protocol.connection.tls import TlsFiles
 from raftd.testing.node_stats import fetch_stats
@@ -85,7 +86,7 @@ def wait_for(
         if result:
             return result
         time.sleep(interval_s)  # other processes do not signal changes
-    raise LocalError(f"timed out after {timeout_s:g} s waiting for {description}")
+    raise LocalError(f"timed out after {format_exact_seconds(timeout_s)} waiting for {description}")
 
 
 def check_running(name: str, process: subprocess.Popen[bytes], log: Path) -> None:

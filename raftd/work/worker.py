@@ -10,6 +10,7 @@ from math import inf
 
 from raftd.client import Client, internal
 from raftd.client.core.core import Core
+from raftd.common.reporting import format_exact_seconds
 from raftd.work.control import CHECK_INTERVAL_S, ControlLoop, start_daemon
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.lifecycle import Lifecycle, Phase
@@ -142,7 +143,11 @@ class JobWorker:
         if (tasks := self._tasks) is not None:
             self._control.run_until(lambda: signals or not tasks.watchdog.delays_restart)
         if count := lifecycle.count_unstuck():
-            log.warning("stopping: waiting up to %g s for %d running jobs", grace_s, count)
+            log.warning(
+                "stopping: waiting up to %s for %d running jobs",
+                format_exact_seconds(grace_s),
+                count,
+            )
         self._control.run_until(lambda: len(signals) > 1 or not lifecycle.count_unstuck(), grace_s)
         if len(signals) > 1:
             status = 128 + signals[1]

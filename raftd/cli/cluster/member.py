@@ -16,7 +16,7 @@ from raftd.cli.support.output import build_table, create_console, json_object, p
 from raftd.common.addresses import SLOTS, format_address
 from raftd.common.errors import CommandRefused, RaftdError
 from raftd.common.number_options import Number
-from raftd.common.reporting import format_command
+from raftd.common.reporting import format_command, format_exact_seconds
 from raftd.protocol.connection.admin import NoReply
 from raftd.protocol.connection.url import DEFAULT_PORT
 from raftd.protocol.wire import client as w
@@ -294,8 +294,8 @@ def member_replace(
     ):
         if time.monotonic() >= deadline_s:
             raise RaftdError(
-                f"node {new} did not catch up within {wait:g} s: check that it is running, "
-                "and run the command again"
+                f"node {new} did not catch up within {format_exact_seconds(wait)}: check that it "
+                "is running, and run the command again"
                 + ("" if is_replaced else f". Node {old} is still a member")
             )
         time.sleep(_POLL_INTERVAL_S)  # nodes do not report promotions to clients

@@ -21,6 +21,7 @@ from raftd.cli.support.cluster_options import ClusterClient, check_reply
 from raftd.client.core.node_choice import find_client_addresses
 from raftd.common.addresses import format_address
 from raftd.common.errors import CommandRefused, NodeNotListening, NodeNotResponding
+from raftd.common.reporting import format_exact_seconds
 from raftd.protocol.connection.admin import connect_to_any
 from raftd.protocol.connection.url import HostPort
 from raftd.protocol.wire.client import (
@@ -136,7 +137,7 @@ def wait_until_safe(
             continue
         # At the first check, even a healthy follower can be a few entries behind.
         if attempt and time.monotonic() >= deadline_s:
-            raise CommandRefused(f"not safe to stop after {wait_s:g} s: {reason}")
+            raise CommandRefused(f"not safe to stop after {format_exact_seconds(wait_s)}: {reason}")
         if attempt and reason != logged:
             logged = reason
             click.echo(f"waiting: {reason}", err=True)

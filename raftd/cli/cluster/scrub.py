@@ -24,7 +24,7 @@ from raftd.client.core.node_choice import find_client_addresses
 from raftd.common.addresses import format_address
 from raftd.common.diagnostics import print_error
 from raftd.common.errors import CommandRefused, RaftdError
-from raftd.common.reporting import Progress, describe_jobs
+from raftd.common.reporting import Progress, describe_jobs, format_exact_seconds
 from raftd.protocol.connection.admin import AdminConnection
 from raftd.protocol.connection.url import HostPort
 from raftd.protocol.wire import client as w
@@ -78,7 +78,9 @@ class _Member:
         if status != self.status:
             self.status, self.changed_s = status, time.monotonic()
         elif self.is_pending and time.monotonic() - self.changed_s >= timeout_s:
-            self.error = f"its scrub has made no progress for {timeout_s:g} s; see its log"
+            self.error = (
+                f"its scrub has made no progress for {format_exact_seconds(timeout_s)}; see its log"
+            )
 
     def _ask_if_diverged(self, cluster: ClusterClient) -> w.ScrubStatus | None:
         """Return the status if the node has closed the connection because it has diverged."""

@@ -13,7 +13,7 @@ from raftd.cli.support.output import json_object, print_json
 from raftd.common.diagnostics import print_error
 from raftd.common.errors import CommandRefused
 from raftd.common.number_options import SECONDS
-from raftd.common.reporting import printable
+from raftd.common.reporting import format_exact_seconds, printable
 
 _FIELDS = ("id", "token", "tube", "priority", "ttr", "time_limit", "attempts", "headers", "body")
 _WORKFLOW_FIELDS = ("group", "parent", "children")
@@ -55,8 +55,10 @@ def reserve(
         )
     else:
         attempts = f", failed attempts: {job.attempts}" if job.attempts else ""
-        summary = f"job {job.id} of {job.tube}, token {job.token}, {job.ttr:g} s to run"
-        limit = f", time limit {job.time_limit:g} s" if job.time_limit else ""
+        summary = (
+            f"job {job.id} of {job.tube}, token {job.token}, {format_exact_seconds(job.ttr)} to run"
+        )
+        limit = f", time limit {format_exact_seconds(job.time_limit)}" if job.time_limit else ""
         click.echo(summary + limit + attempts, err=True)
         details = {
             "headers": format_headers(job.headers),

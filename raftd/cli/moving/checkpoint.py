@@ -24,6 +24,7 @@ from raftd.client.calls.put_options import AllOptions
 from raftd.client.errors import NO_ROOM_ERRORS, LostReservation, TooLarge, TubeFull
 from raftd.client.results import JobInfo
 from raftd.common.errors import RaftdError
+from raftd.common.reporting import format_exact_seconds
 from raftd.protocol.schema import operations
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.checkpoint_names import DEADLINE, parse
@@ -174,7 +175,9 @@ class Checkpoint:
             raise error
         self._full_since_s = self._full_since_s or time.monotonic()
         if time.monotonic() - self._full_since_s >= self._timeout_s:
-            raise RaftdError(f"no room for another job after {self._timeout_s:g} s: {error}")
+            raise RaftdError(
+                f"no room for another job after {format_exact_seconds(self._timeout_s)}: {error}"
+            )
         time.sleep(_RETRY_S)
 
     def finish(self) -> None:

@@ -15,6 +15,7 @@ from raftd.cli.offline.log_dump import decode_commands, describe, find_jobs
 from raftd.cli.support.job_output import format_children, format_headers
 from raftd.cli.support.times import format_log_time
 from raftd.common.errors import CommandRefused
+from raftd.common.reporting import format_exact_seconds
 from raftd.server.backups.log_replay import apply_entries, discard_bodies, load_snapshot
 from raftd.server.jobs.machine import StateMachine
 from raftd.server.jobs.model.job import WAITING_MS, Job, JobState, SessionKey
@@ -25,9 +26,8 @@ from raftd.server.storage.filesystem import FileSystem
 from raftd.server.storage.inspect import read_consistently, read_log
 
 _DESCRIPTIONS = {
-    JobEventKind.PUT: "put{by}: {size} bytes, priority {pri}, {ttr_s:g} s to run; {state}",
-    JobEventKind.RESTORED: "put back{by}: {size} bytes, priority {pri}, {ttr_s:g} s to run; "
-    "{state}",
+    JobEventKind.PUT: "put{by}: {size} bytes, priority {pri}, {ttr} to run; {state}",
+    JobEventKind.RESTORED: "put back{by}: {size} bytes, priority {pri}, {ttr} to run; {state}",
     JobEventKind.REPLACED: "replaced{by}: {size} bytes, priority {pri}; {state}",
     JobEventKind.DELETED: "deleted{by}",
     JobEventKind.RESERVED: "{state}",
@@ -97,7 +97,7 @@ class _Recorder:
         if is_put:
             parts += self._describe_workflow()
         if is_put and details.time_limit_ms:
-            parts.append(f"time limit {details.time_limit_ms / 1000:g} s")
+            parts.append(f"time limit {format_exact_seconds(details.time_limit_ms / 1000)}")
         if is_put and details.headers:
             parts.append(f"headers {format_headers(dict(details.headers))}")
         if details.failures != before.failures:
@@ -149,7 +149,7 @@ def _describe(kind: JobEventKind, job: Job, client: SessionKey | None) -> str:
         state=_describe_state(job),
         size=len(job.body),
         pri=job.pri,
-        ttr_s=job.ttr_ms / 1000,
+        ttr=format_exact_seconds(job.ttr_ms / 1000),
     )
 
 

@@ -24,6 +24,7 @@ from raftd.cli.support.output import (
 from raftd.cli.support.times import format_time, parse_time
 from raftd.client.errors import NotFound
 from raftd.common.number_options import Number
+from raftd.common.reporting import format_exact_seconds
 from raftd.protocol.wire.schedule_document import ScheduleDocument
 
 if TYPE_CHECKING:
@@ -211,5 +212,5 @@ def _describe_times(schedule: ScheduleDocument) -> str:
     if schedule.cron is not None:
         return f"{schedule.cron} {schedule.zone}"
     if schedule.every_s is not None:
-        return f"every {schedule.every_s:g} s"
+        return f"every {format_exact_seconds(schedule.every_s)}"
     return f"once at {format_time(schedule.at)}"

@@ -26,6 +26,7 @@ from raftd.client.errors import (
 )
 from raftd.common.errors import RaftdError
 from raftd.common.limits import MAX_JOBS_PER_OPERATION, MAX_READ_SIGNALS_BYTES
+from raftd.common.reporting import format_exact_seconds
 from raftd.protocol.schema import operations
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.checkpoint_names import to_step_error
@@ -48,8 +49,8 @@ def lost_reservation(reservation: Reservation) -> LostReservation:
     job = reservation.job
     if reservation.timed_out:
         return LostReservation(
-            f"job {job.id} has exceeded its time limit of {job.time_limit_ms / 1000:g} s, "
-            "so the attempt has failed"
+            f"job {job.id} has exceeded its time limit of "
+            f"{format_exact_seconds(job.time_limit_ms / 1000)}, so the attempt has failed"
         )
     return LostReservation(
         f"the reservation of job {job.id} has expired; another worker may have reserved it"
@@ -58,7 +59,7 @@ def lost_reservation(reservation: Reservation) -> LostReservation:
 
 def describe_time_limit(job: r.Job) -> str:
     """Return the error of an attempt that has exceeded its time limit."""
-    return f"the time limit of {job.time_limit_ms / 1000:g} s was exceeded"
+    return f"the time limit of {format_exact_seconds(job.time_limit_ms / 1000)} was exceeded"
 
 
 def notify(callback: Callable[..., object], *arguments: object) -> None:

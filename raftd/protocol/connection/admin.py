@@ -20,6 +20,7 @@ from raftd.common.errors import (
     UnknownUser,
 )
 from raftd.common.errors import NoReply as NoReply
+from raftd.common.reporting import format_exact_seconds
 from raftd.protocol.connection.credentials import (
     SLOW_PASSWORD_CHECK,
     CredentialFiles,
@@ -101,7 +102,9 @@ class AdminConnection:
                 raise
             if isinstance(error, ReplyTimedOut):
                 hint = SLOW_PASSWORD_CHECK if values.password else "is this a client port?"
-                reason = f"handshake timed out after {hello_timeout_s:g} s; {hint}"
+                reason = (
+                    f"handshake timed out after {format_exact_seconds(hello_timeout_s)}; {hint}"
+                )
                 raise NodeNotResponding(reason) from None
             reason = str(error) if tls else f"{error} (if the node requires TLS, use raftds://)"
             raise NodeUnreachable(reason) from None

@@ -391,7 +391,7 @@ class ClientConnection(Protocol, ABC):
         if self._reply_count == before and self._in_flight:
             self._log.info(
                 "closed a connection: the client half-closed it, and no reply was sent "
-                "for {seconds:g} s",
+                "for {seconds:.0f} s",
                 seconds=self._no_progress_s,
             )
             self.abort()
@@ -411,7 +411,7 @@ class ClientConnection(Protocol, ABC):
         self._stalled_s = self._stalled_s + self._no_progress_s if is_stalled else 0.0
         if is_stalled and (self.is_closed or self._stalled_s >= self._max_stall_s):
             self._log.info(
-                "closed a connection: the client has not read any data for {seconds:g} s",
+                "closed a connection: the client has not read any data for {seconds:.0f} s",
                 seconds=self._stalled_s,
             )
             self._has_client_left |= not self.is_closed

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from raftd.common.reporting import format_exact_seconds
 from raftd.tasks.workflows.turns import run_now
 from raftd.work.runners.interruption import UNWIND_TIMEOUT_S, InterruptibleCall, JobInterrupted
 
@@ -14,7 +15,7 @@ StepCall = Callable[[], Coroutine[Any, Any, bytes]]
 
 
 def explain_time_limit(limit_s: float) -> TimeoutError:
-    return TimeoutError(f"the time limit of {limit_s:g} s was exceeded")
+    return TimeoutError(f"the time limit of {format_exact_seconds(limit_s)} was exceeded")
 
 
 async def call_in_loop(call: StepCall, limit_s: float) -> bytes:

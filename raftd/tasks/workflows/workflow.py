@@ -17,6 +17,7 @@ from raftd.client.calls import checkpoints
 from raftd.client.errors import NO_ROOM_ERRORS, describe_error
 from raftd.client.internal import checkpoint_names as names
 from raftd.common.limits import MAX_ERROR_LENGTH
+from raftd.common.reporting import format_exact_seconds
 from raftd.tasks.middleware import RunningJob
 from raftd.tasks.workflows import ending
 from raftd.tasks.workflows.branches import Branches, scope
@@ -314,7 +315,10 @@ class Workflow:
         if join.key == result:
             return msgspec.structs.replace(child, body=body)
         if join.key != failure:
-            raise TimedOut(f"the child {join.name!r} has not ended within {timeout_s:g} s")
+            assert timeout_s is not None
+            raise TimedOut(
+                f"the child {join.name!r} has not ended within {format_exact_seconds(timeout_s)}"
+            )
         end = decode_failure(body)
         return msgspec.structs.replace(child, outcome=end.outcome, error=end.error)
 

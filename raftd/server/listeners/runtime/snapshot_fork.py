@@ -23,6 +23,7 @@ from twisted.python.failure import Failure
 
 from raftd.common.clock import DelayedCall, Reactor
 from raftd.common.limits import MAX_DESCRIPTORS
+from raftd.common.reporting import format_exact_seconds
 from raftd.common.system import files
 from raftd.common.system.memory import find_private_memory
 from raftd.common.system.processes import (
@@ -192,7 +193,8 @@ class ForkSnapshotWriter:
                 return
             is_terminated = True
             os.kill(child, signal.SIGKILL)  # not reaped yet, so the PID is still valid
-            done(OSError(f"terminated the child process: no data written for {self._stall_s:g} s"))
+            stall = format_exact_seconds(self._stall_s)
+            done(OSError(f"terminated the child process: no data written for {stall}"))
 
         stall_timer = self._reactor.callLater(self._stall_s, check_progress, -1)
         pipe = _ChildPipe(self._reactor, read_fd, on_exit)

@@ -15,6 +15,7 @@ from zope.interface import implementer
 
 from raftd.common.clock import Clock, DelayedCall, cancel_if_active
 from raftd.common.limits import CLIENT_HELLO_TIMEOUT_S, HELLO_TIMEOUT_S
+from raftd.common.reporting import format_exact_seconds
 from raftd.server.config import TlsMode
 from raftd.server.listeners.client_limits import ConnectionLimiter
 from raftd.server.listeners.runtime.ports import mark_handshake
@@ -231,7 +232,7 @@ class SecureListener(Factory):
             self.connection_finished(protocol.transport)
             protocol.hand_off(self.factory)
         else:
-            protocol.abort(f"no TLS handshake within {timeout_s:g} s")
+            protocol.abort(f"no TLS handshake within {format_exact_seconds(timeout_s)}")
 
     def connection_finished(self, connection: SocketTransport) -> None:
         """Stop tracking a connection that has closed or was passed to the listener's protocol."""

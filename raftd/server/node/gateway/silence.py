@@ -17,6 +17,7 @@ from raftd.common.limits import (
     MAX_SILENCE_S,
     MIN_SILENCE_S,
 )
+from raftd.common.reporting import format_exact_seconds
 from raftd.protocol.schema.levels import SILENCE_LEVEL
 from raftd.server.jobs.machine import StateMachine
 from raftd.server.node.gateway.session_channel import SessionChannel
@@ -107,7 +108,7 @@ class SilenceTimer:
             self._silent_s += interval_s
         if self._silent_s >= self._limit_s:
             self._channel.is_client_gone = True
-            self._connection.give_up(f"no data received for {self._limit_s:g} s")
+            self._connection.give_up(f"no data received for {format_exact_seconds(self._limit_s)}")
         elif self._is_limit_distant and self._connection.is_host_unresponsive:
             # Only the network may have failed, so the client does not count as gone.
             self._connection.give_up(f"its host has not responded for {HOST_TIMEOUT_S:g} s")
