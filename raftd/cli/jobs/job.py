@@ -17,6 +17,7 @@ from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.directory_options import find_directory, open_file_system
 from raftd.cli.support.job_options import header_option
 from raftd.cli.support.job_output import (
+    describe_start,
     format_datetime,
     format_duration,
     format_progress,
@@ -303,6 +304,8 @@ def _job_row(job: JobInfo) -> list[str]:
         state = f"awaits {_excerpt(job.awaits)}"
     elif job.waits_for:
         state = "blocked" if job.waits_for == "group" else f"waits for {job.waits_for}"
+    elif when := describe_start(job):
+        state += f", runs {when}"
     start = job.body[: 4 * (_EXCERPT_LENGTH + 1)]  # a character has up to four bytes
     return [
         str(job.id),

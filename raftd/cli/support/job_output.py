@@ -5,16 +5,18 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Mapping
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 import click
 from msgspec.structs import asdict
 
 from raftd.cli.support.output import print_fields, printable_text, rename_fields
-from raftd.cli.support.times import UNITS_S, format_log_time
+from raftd.cli.support.times import UNITS_S, format_log_time, format_time
 from raftd.common.limits import ENDLESS_PAUSE_MS, MIN_ENDLESS_PAUSE_MS
-from raftd.common.reporting import format_command
+from raftd.common.reporting import format_command, format_exact_seconds
+from raftd.protocol.schema.checkpoint_names import DEADLINE
+from raftd.protocol.schema.tube_purposes import find_purpose
 
 if TYPE_CHECKING:
     from raftd.client import Children, JobInfo, Stats
@@ -53,6 +55,7 @@ _DEAD_REASONS = {
     "overflow": "its tube was full",
     "rejected": "rejected by its worker",
 }
+#: The end of a sentence that starts with "the job waits for", by `JobInfo.waits_for`.
 _WAIT_REASONS = {
     "group": "other jobs of its group",
     "children": "its children",
@@ -113,22 +116,37 @@ def print_attributes(job: JobInfo) -> None:
         "group": job.group or None,
         "parent": job.parent or None,
         "children": job.children and format_children(job.children),
-        "waits_for": _WAIT_REASONS.get(job.waits_for),
+        "waits_for": describe_wait(job),
         "checkpoints": job.checkpoints or None,
         "awaits": ", ".join(filter(None, (job.awaits, *job.other_awaits))) or None,
         "other_awaits": None,
     }
     if job.awaits and job.left * 1000 >= MIN_ENDLESS_PAUSE_MS:
         fields |= {"delay": None, "left": None}
-    if job.children is not None and job.children.is_open:
-        fields["waits_for"] = (
-            f"`{format_command('parent', 'close', job.id)}`, and then its children"
-        )
+    elif start := describe_start(job):
+        time = format_time(datetime.now(UTC) + timedelta(seconds=job.left))
+        fields = rename_fields(fields | {"left": f"{time} ({start})"}, {"left": "runs_at"})
     if job.progress is not None:
         fields["progress"] = f"{format_progress(job.progress)} {job.progress_text}"
     print_fields(
         format_numbers({name: value for name, value in fields.items() if value is not None})
     )
+
+
+def describe_wait(job: JobInfo) -> str | None:
+    """Return text such as "its children", or None unless the job waits for other jobs."""
+    if job.children is not None and job.children.is_open:
+        return f"`{format_command('parent', 'close', job.id)}`, and then its children"
+    return _WAIT_REASONS.get(job.waits_for)
+
+
+def describe_start(job: JobInfo) -> str:
+    """Return text such as "in 26 d" if the job becomes ready when its delay ends, or else ""."""
+    is_endless = bool(job.awaits) and job.left * 1000 >= MIN_ENDLESS_PAUSE_MS
+    if job.state != "delayed" or job.waits_for or is_endless or find_purpose(job.tube) != "jobs":
+        return ""
+    can_wake = bool(job.awaits) and (job.other_awaits or not job.awaits.startswith(DEADLINE))
+    return f"in {format_duration(job.left)}{' at the latest' if can_wake else ''}"
 
 
 def _print_record(job: JobInfo) -> None:
@@ -181,6 +199,18 @@ def format_duration(seconds: float) -> str:
     return f"{seconds // UNITS_S[unit]:.0f} {'min' if unit == 'm' else unit}"
 
 
+def format_exact_duration(seconds: float) -> str:
+    """Return text such as "26 d 20 h 5 s". Less than two minutes are shown in seconds."""
+    if seconds < 2 * UNITS_S["m"]:
+        return format_exact_seconds(seconds)
+    parts, rest = [], round(seconds)
+    for unit in "dhms":
+        count, rest = divmod(rest, UNITS_S[unit])
+        if count:
+            parts.append(f"{count:,} {'min' if unit == 'm' else unit}")
+    return " ".join(parts)
+
+
 def format_pause(seconds: float) -> str:
     """Format the remaining time of a tube's pause."""
     return "until resumed" if math.isinf(seconds) else f"{seconds:.0f} s" if seconds else ""
@@ -206,11 +236,11 @@ def print_body(body: bytes) -> None:
 
 
 def format_numbers(fields: Mapping[str, object]) -> dict[str, object]:
-    """Return the fields with thousands separators in counts, and with rounded times."""
-    formats = {int: ",", float: "g"}
-    return {
-        name: value
-        if name in ("id", "token", "parent")
-        else format(value, formats.get(type(value), ""))
-        for name, value in fields.items()
-    }
+    """Return the fields with thousands separators in counts. Each float is a duration."""
+    formatted = dict(fields)
+    for name, value in fields.items():
+        if type(value) is float:
+            formatted[name] = format_exact_duration(value)
+        elif type(value) is int and name not in ("id", "token", "parent"):
+            formatted[name] = f"{value:,}"
+    return formatted

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from concurrent.futures import ThreadPoolExecutor
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock
 
 import pytest
@@ -259,6 +259,18 @@ def test_kick_says_which_kind_of_jobs_it_has_kicked(raftd, queue, tube):
     result = raftd(f"kick {tube} --buried --count 9")
     assert (result.stdout, result.stderr) == ("0\n", "no job is buried\n")
     assert "kicked 2 delayed jobs, because none was buried" in raftd(f"kick {tube} --all").stderr
+
+
+def test_delayed_job_shows_when_it_runs(raftd, queue, tube):
+    due = datetime.now(UTC) + timedelta(seconds=2_320_780)
+    id = queue.put(tube, "a", delay=2_320_780, ttr=90)
+    text = words(raftd(f"job {id}").stdout)
+    time = re.search(r"delay 26 d 20 h 39 min 40 s ttr 90 s runs at (.+) \(in 26 d\)", text)[1]
+    assert abs(datetime.fromisoformat(time) - due) < timedelta(minutes=1)
+    assert "delayed, runs in 26 d" in raftd(f"jobs {tube}").stdout
+    raftd(f"tube pause {tube} 2320780")
+    assert "pause left 26 d 20 h" in words(raftd(f"stats {tube}").stdout)
+    queue.resume(tube)
 
 
 def test_tube_is_paused_until_it_is_resumed(raftd, queue, tube):
