@@ -697,9 +697,10 @@ class Client(ThreadDriver):
         return self._call(tube_calls.kick(tube, count, state))
 
     def kick_job(self, id: int) -> None:
-        """Make a buried or delayed job ready. Raises NotFound."""
+        """Make a buried or delayed job ready. Raises NotFound, also if it waits for other jobs."""
         operation = o.KickJobs([arguments.whole_number("id", id)])
-        self._call(job_calls.change(operation, "is not buried or delayed, or does not exist"))
+        problem = "is not buried or delayed, waits for other jobs, or does not exist"
+        self._call(job_calls.change(operation, problem))
 
     def peek(
         self, id: int | None = None, *, tube: str = "", unique: Key | None = None

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from contextlib import suppress
+from typing import TYPE_CHECKING, Literal
 
 import click
 
 from raftd.cli.support.argument_types import ID
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
+from raftd.cli.support.job_output import describe_wait
 from raftd.cli.support.output import progress_bar
+from raftd.client.errors import NotAuthorized, NotFound
 from raftd.common.errors import CommandRefused
-from raftd.common.reporting import format_command
+from raftd.common.reporting import format_command, printable
+from raftd.protocol.schema.checkpoint_names import ERROR
+
+if TYPE_CHECKING:
+    from raftd.client import Client, JobInfo
 
 #: Jobs per kick request. Nodes allow up to 4,096.
 _JOBS_PER_KICK = 1_000
@@ -37,13 +44,15 @@ def kick(
 
     Without --buried or --delayed, kick buried jobs, or delayed jobs if none are buried. Standard
     error shows the kind. Jobs that are buried while the command runs stay buried.
+
+    A kick does not end a wait for other jobs, such as children, or a wait or sleep between steps.
     """
     if (tube is None) == (not ids):
         raise click.UsageError("specify either TUBE or --job")
     if buried + delayed + bool(ids) > 1:
         raise click.UsageError("--buried, --delayed and --job cannot be combined")
     for id in ids:
-        cluster.client.kick_job(id)
+        _kick_job(cluster.client, id)
     if tube is None:
         return
     stats = cluster.client.stats(tube)
@@ -67,4 +76,49 @@ def kick(
     summary = f"kicked {kicked:,} {kind} job{'' if kicked == 1 else 's'}"
     if not state and kind == "delayed":
         summary += ", because none was buried: use --buried to kick only buried jobs"
-    click.echo(summary if kicked else f"no job is {state or 'buried or delayed'}", err=True)
+    obstacle = _find_obstacle(cluster.client, tube) if kind == "delayed" and kicked < count else ""
+    if kicked:
+        click.echo(summary, err=True)
+    if obstacle or not kicked:
+        click.echo(obstacle or f"no job is {state or 'buried or delayed'}", err=True)
+
+
+def _kick_job(client: Client, id: int) -> None:
+    """Kick a job, and explain if that does not make it run. Raises NotFound."""
+    job = None
+    with suppress(NotAuthorized):  # a kick does not need the right to read
+        job = client.peek(id)
+    try:
+        client.kick_job(id)
+    except NotFound:
+        if job is None:
+            raise
+        raise NotFound(_explain_failure(job)) from None
+    if job is None or job.state != "delayed" or not job.awaits:
+        return
+    if not any(name.startswith(ERROR) for name in (job.awaits, *job.other_awaits)):
+        text = f"job {id} awaits {job.awaits}, and will wait again: a kick does not end that wait"
+        click.echo(printable(text), err=True)
+
+
+def _find_obstacle(client: Client, tube: str) -> str:
+    """Explain why the next delayed job cannot be kicked, or return ""."""
+    with suppress(NotAuthorized):
+        job = client.peek_next(tube, "delayed")
+        if job is not None and job.waits_for:
+            return _explain_failure(job)
+    return ""
+
+
+def _explain_failure(job: JobInfo) -> str:
+    if wait := describe_wait(job):
+        text = f"job {job.id} cannot be kicked: it waits for {wait}"
+        if job.waits_for == "children":
+            text += f" (see `{format_command('job', job.id)}`)"
+        return text
+    if job.death and job.state == "ready":
+        command = format_command("replay", job.id)
+        return f"job {job.id} cannot be kicked: it is a dead letter; to retry it, run `{command}`"
+    if job.state in ("ready", "reserved"):
+        return f"job {job.id} cannot be kicked: it is already {job.state}"
+    return f"job {job.id} cannot be kicked: it has just changed, or is a stored result"

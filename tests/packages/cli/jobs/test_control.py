@@ -261,6 +261,19 @@ def test_kick_says_which_kind_of_jobs_it_has_kicked(raftd, queue, tube):
     assert "kicked 2 delayed jobs, because none was buried" in raftd(f"kick {tube} --all").stderr
 
 
+def test_kick_says_why_a_job_does_not_run(raftd, queue, tube):
+    parent = queue.open_parent(tube, "a")
+    child = queue.put(f"{tube}.children", "b", parent=parent)
+    assert f"`raftd parent close {parent}`" in raftd(f"kick --job {parent}", 1).stderr
+    queue.close_parent(parent)
+    reason = f"job {parent} cannot be kicked: it waits for its children"
+    assert reason in raftd(f"kick --job {parent}", 1).stderr
+    result = raftd(f"kick {tube}")
+    assert (result.stdout, result.stderr.startswith(reason)) == ("0\n", True)
+    assert "runs at" not in raftd(f"peek {parent}").stdout
+    assert "it is already ready" in raftd(f"kick --job {child}", 1).stderr
+
+
 def test_delayed_job_shows_when_it_runs(raftd, queue, tube):
     due = datetime.now(UTC) + timedelta(seconds=2_320_780)
     id = queue.put(tube, "a", delay=2_320_780, ttr=90)

@@ -29,6 +29,8 @@ def test_job_shows_its_steps_and_receives_a_signal(raftd, cluster, tube):
     report = " ".join(raftd(f"job {id}").output.split())
     assert all(text in report for text in ("charge?[2J step done", "approval wait waiting"))
     assert " left " not in report  # the wait has no timeout
+    assert "a kick does not end that wait" in raftd(f"kick --job {id}").stderr
+    run_tasks(app.url, app)
     assert "must be JSON" in raftd(f"signal {id} approval yes", 2).stderr
     raftd(f"""signal {id} approval '"yes"'""")
     assert "has already ended" in raftd(f"""signal {id} approval '"no"'""", 1).stderr
