@@ -88,6 +88,7 @@ def make_buried(queue: Queue, job: Job, event: JobEventKind, session: SessionKey
     job.burial_key = key
     job.tube.buried.add((key, job.id))
     queue.counts.buried += 1
+    records.count_dead_buried(queue, job, 1)
     groups.job_stopped(queue, job)
     queue.tracking.link_keys.job_stopped(job.id)
     parents_and_replacements.count_buried(queue, job, 1)

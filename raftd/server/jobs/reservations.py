@@ -341,6 +341,7 @@ def dequeue(queue: Queue, jobs: list[Job]) -> None:
             assert state is JobState.BURIED, "a reserved job is not in any queue (I19)"
             tube.buried.remove((job.burial_key, job.id))
             queue.counts.buried -= 1
+            records.count_dead_buried(queue, job, -1)
             parents_and_replacements.count_buried(queue, job, -1)
 
 

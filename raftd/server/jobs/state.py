@@ -140,8 +140,8 @@ class Policies:
         )
         #: Job totals since the cluster was created.
         self.died = self.expired = self.dropped = 0
-        #: Current number of dead jobs across all tubes.
-        self.dead = 0
+        #: Current number of dead jobs across all tubes, and of those that are buried.
+        self.dead = self.dead_buried = 0
 
 
 class TubeClaims(dict[str, str]):

@@ -272,6 +272,10 @@ def describe_machine(machine: StateMachine) -> list[Description]:
         "unique keys": sorted((key, job.id) for key, job in machine.policies.unique.items()),
         "dead": {tube.name: tube.dead for tube in machine.tubes.values() if tube.dead},
         "total dead": machine.policies.dead,
+        "dead and buried": (
+            {tube.name: tube.dead_buried for tube in machine.tubes.values() if tube.dead_buried},
+            machine.policies.dead_buried,
+        ),
         "died, expired, dropped": [
             machine.policies.died,
             machine.policies.expired,
@@ -366,6 +370,12 @@ def _has_holder(machine: StateMachine, job: Job) -> bool:
     """Return whether the reservation is held by a session rather than by its token alone."""
     session = machine.holder(job)
     return session is not None and session.holds(job)
+
+
+def _count_dead_buried(model: Model) -> tuple[dict[str, int], int]:
+    """Return the number of dead jobs that are buried, by tube and in total."""
+    jobs = [job for job in model.jobs.values() if job["dead_reason"] and job["state"] == "buried"]
+    return dict(Counter(job["tube"] for job in jobs)), len(jobs)
 
 
 def describe_model(model: Model) -> list[Description]:
@@ -487,6 +497,7 @@ def describe_model(model: Model) -> list[Description]:
         ),
         "dead": dict(Counter(job["tube"] for job in model.jobs.values() if job["dead_reason"])),
         "total dead": sum(job["dead_reason"] != "" for job in model.jobs.values()),
+        "dead and buried": _count_dead_buried(model),
         "died, expired, dropped": list(model.ended.values()),
         "timers": model.timers(),
         "cancelled": {id for id, job in model.jobs.items() if job["cancelled"]},

@@ -109,6 +109,7 @@ class Tube:
     reserved: int = 0
     jobs: int = 0
     dead: int = 0  # number of dead jobs
+    dead_buried: int = 0  # number of jobs that count both as dead and as buried
     bytes: int = 0  # total size of the job bodies
     using: int = 0
     watching: int = 0

@@ -215,6 +215,13 @@ def add_to_dead_count(queue: Queue, tube: Tube, change: int) -> None:
     queue.policies.dead += change
 
 
+def count_dead_buried(queue: Queue, job: Job, change: int) -> None:
+    """Count a job that enters or leaves the buried state, if it is dead."""
+    if queue.policy_record(job).dead_reason:
+        job.tube.dead_buried += change
+        queue.policies.dead_buried += change
+
+
 def _update_counts(tube: Tube, job: Job, sign: int, is_dead: bool) -> None:
     """Add `job` to the tube's counts if `sign` is 1, or subtract it if `sign` is -1."""
     tube.jobs += sign

@@ -263,6 +263,8 @@ class Loader:
         self._machine.policies.policy_records[job.id] = record
         self._machine.policies.unique_key_bytes += text_bytes(record.unique)
         records.add_to_dead_count(self._machine, job.tube, record.dead_reason != "")
+        if job.state is JobState.BURIED:
+            records.count_dead_buried(self._machine, job, 1)
         if record.unique and not record.dead_reason:
             self._machine.policies.unique[job.tube.name, record.unique] = job
         if record.expires_ms and not record.has_expired:

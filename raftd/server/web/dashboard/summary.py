@@ -91,7 +91,7 @@ class RoleView(msgspec.Struct):
 
 class SummaryTotals(msgspec.Struct):
     """Totals of all tubes. `ready` excludes `blocked`, and `delayed` excludes `results`, the stored
-    results of tasks."""
+    results of tasks. `dead_buried`: the jobs that both `dead` and `buried` count."""
 
     urgent: int
     ready: int
@@ -106,6 +106,7 @@ class SummaryTotals(msgspec.Struct):
     is_out_of_memory: bool
     blocked: int
     results: int
+    dead_buried: int
 
 
 class TubeRow(msgspec.Struct):
@@ -399,6 +400,7 @@ class Summary:
             overload.memory is not None,
             counts.blocked,
             results,
+            machine.policies.dead_buried,
         )
 
 

@@ -15,10 +15,10 @@ import {
   facts,
   jobLink,
   jobMarks,
-  mark,
   noneFound,
   pager,
   quiet,
+  stateMark,
   table,
   tubeLink,
 } from "./parts.js";
@@ -121,7 +121,7 @@ export function childrenSection(job, list) {
 
 const TUBE_COLUMN = { label: "Tube", cell: (child) => tubeLink(child.tube) };
 const JOB_COLUMNS = [
-  { label: "Job", cell: (child) => [jobLink(child.id), mark(child.state), jobMarks(child)] },
+  { label: "Job", cell: (child) => [jobLink(child.id), stateMark(child), jobMarks(child)] },
   TUBE_COLUMN,
   { label: "Age", number: true, cell: (child) => span(child.age_s) },
   { label: "Last error", cell: (child) => excerpt(child.error) },

@@ -1,6 +1,7 @@
 // The state of a tube's jobs, in words. Only the node judges it (`raftd/server/listeners/attention`).
 
 import { pauseLength, plural } from "./format.js";
+import { countBuried } from "./parts.js";
 
 // `deadLetters`: the number of jobs that have moved to the dead letter tube, if it is known.
 // `groups`: the largest groups. Findings that the tube's symptoms state are omitted.
@@ -28,7 +29,7 @@ export function diagnosis({ tube, symptoms, reason }, policy, deadLetters, group
     findings.push(`All remaining jobs are reserved: ${plural(reserved, "job")}.`);
   }
   if (dead) findings.push(`${jobsAre(dead)} dead: see “dead” under Jobs.`);
-  if (buried) findings.push(`${jobsAre(buried)} buried until kicked.`);
+  if (countBuried(tube)) findings.push(`${jobsAre(countBuried(tube))} buried until kicked.`);
   if (policy?.dead_letter) {
     const letters = deadLetters ? `, which has ${plural(deadLetters, "job")} from this tube` : "";
     findings.push(`Dead jobs go to ${policy.dead_letter}${letters}: see “dead” under Jobs.`);

@@ -20,11 +20,11 @@ import {
   isReserved,
   jobLink,
   jobMarks,
-  mark,
   outcomeMark,
   progressBar,
   quiet,
   runningTime,
+  stateMark,
   table,
   tubeLink,
 } from "./parts.js";
@@ -71,7 +71,7 @@ export function jobView(id) {
     const { job, ending, recent, problem } = view;
     if (!job && !recent && !problem) return [h("h1", {}, view.title), quiet("Loading …")];
     const isRecord = job?.state === "finished";
-    const marks = job && (isRecord ? outcomeMark(job) : [mark(job.state), jobMarks(job)]);
+    const marks = job && (isRecord ? outcomeMark(job) : [stateMark(job), jobMarks(job)]);
     const describe = isRecord ? record : details;
     return [
       h("h1", {}, view.title, marks && [" ", marks]),
@@ -210,7 +210,7 @@ function properties(job) {
     ["Running", runningTime(job)],
     ["Progress", progressBar(job)],
     ["Time limit", job.time_limit_s && span(job.time_limit_s)],
-    ["Buried", job.buried_at && moment(job.buried_at)],
+    ["Buried", !death && job.buried_at && moment(job.buried_at)],
     hasDeadline(job) && [isReserved(job) ? "Remaining time to run" : "Ready in", span(job.left_s)],
     ["Time to run", span(job.ttr_s)],
     ["Failed attempts", failedAttempts(job)],

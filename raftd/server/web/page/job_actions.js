@@ -193,15 +193,20 @@ export const queueLength = (tube, jobState) => (
   tube[jobState] + (jobState === "ready" ? tube.blocked : 0)
 );
 
+function describeQueue(tube, jobState) {
+  if (jobState === "ready" && tube.blocked) return "ready and blocked";
+  return jobState === "buried" && tube.dead_buried ? "buried and dead" : jobState;
+}
+
 export function queueButtons(tube, jobState) {
   if (["reserved", "retrying"].includes(jobState) || !queueLength(tube, jobState)) return null;
   if (!isAllowed("manage", tube.name)) return null;
   const isKickable = jobState !== "ready" && !isResultTube(tube.name);
-  const words = jobState === "ready" && tube.blocked ? "ready and blocked" : jobState;
+  const words = describeQueue(tube, jobState);
   return h(
     "p",
     { key: "actions", class: "buttons" },
-    isKickable && button(`Kick ${jobState} jobs …`, () => kick(tube, jobState)),
+    isKickable && button(`Kick ${words} jobs …`, () => kick(tube, jobState, words)),
     button(`Delete all ${words} jobs …`, () => clear(tube, jobState, words), {
       class: "dangerous",
     }),
@@ -211,11 +216,11 @@ export function queueButtons(tube, jobState) {
 // The maximum number of jobs in one kick.
 const MAX_KICKED = 500;
 
-function kick(tube, jobState) {
+function kick(tube, jobState, words) {
   const available = tube[jobState];
   openDialog({
-    title: `Kick ${jobState} jobs of ${tube.name}?`,
-    text: `Jobs are kicked in queue order. The tube has ${plural(available, `${jobState} job`)}.`,
+    title: `Kick ${words} jobs of ${tube.name}?`,
+    text: `Jobs are kicked in queue order. The tube has ${plural(available, `${words} job`)}.`,
     verb: "Kick jobs",
     fields: [
       {

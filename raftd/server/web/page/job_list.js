@@ -12,6 +12,7 @@ import {
   button,
   childrenBar,
   choice,
+  countBuried,
   describeWorker,
   errorText,
   excerpt,
@@ -20,11 +21,11 @@ import {
   isReserved,
   jobLink,
   jobMarks,
-  mark,
   pager,
   progressBar,
   quiet,
   runningTime,
+  stateMark,
   table,
   tubeLink,
 } from "./parts.js";
@@ -262,8 +263,9 @@ export function jobList(tube, list) {
   const blocked = (name) => (
     name === "ready" && tube.blocked ? `, blocked ${count(tube.blocked)}` : ""
   );
+  const total = (name) => (name === "buried" ? countBuried(tube) : tube[name]);
   const options = [
-    ...QUEUES.map((name) => [name, `${name} ${count(tube[name])}${blocked(name)}`]),
+    ...QUEUES.map((name) => [name, `${name} ${count(total(name))}${blocked(name)}`]),
     ["dead", deadLetters === null ? "dead" : `dead ${count(tube.dead + deadLetters)}`],
     ["all", "all"],
     ["retrying", "waiting for a retry"],
@@ -295,6 +297,8 @@ function queuePage(tube, list) {
   const pages = pager({ pageStarts, next: page.more && page.after, go });
   if (jobState === "finished") return [recordTable(page.jobs, "No finished job matches."), pages];
   return [
+    jobState === "buried" && tube.dead_buried > 0 &&
+      quiet("This list also has the dead jobs that have stayed in this tube."),
     queueButtons(tube, jobState),
     jobTable(list, page.jobs, page.more ? "No jobs on this page." : `No ${jobState} jobs.`),
     pages,
@@ -347,7 +351,7 @@ function searchStatus(list, isRunning) {
 // A column with `has` is shown only if one of the jobs has a value for it.
 function columns({ name, jobState }) {
   const marks = (job) => [
-    jobState === "all" && mark(job.state),
+    jobState === "all" && stateMark(job),
     jobMarks(jobState === "dead" ? { ...job, death: null } : job),
   ];
   const lastError = ({ error, death }) => error ?? (death && REASONS[death.reason]);

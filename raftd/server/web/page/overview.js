@@ -6,7 +6,7 @@ import { describeCluster } from "./cluster.js";
 import { perSecond, rate } from "./format.js";
 import { h } from "./h.js";
 import { chartSection, newCharts, updateCharts } from "./series.js";
-import { link, quiet, readyTiles, tile } from "./parts.js";
+import { countBuried, link, quiet, readyTiles, tile } from "./parts.js";
 import { busiestTable } from "./tube_list.js";
 
 const TUBES_SHOWN = 8;
@@ -44,7 +44,7 @@ function tiles({ queue, rates }) {
     readyTiles(queue, "#/tubes/blocked"),
     tile("Reserved", queue.reserved),
     tile("Delayed", queue.delayed),
-    tile("Buried", queue.buried, "", "#/tubes/buried"),
+    tile("Buried", countBuried(queue), "", "#/tubes/buried"),
     tile("Dead", queue.dead, "", "#/tubes/dead"),
     queue.results > 0 && tile("Results", queue.results, "of tasks", "#/tubes/results"),
     tile("Tubes", queue.tubes, "", "#/tubes"),
@@ -55,11 +55,13 @@ function tiles({ queue, rates }) {
   );
 }
 
+const LABELS = { buried: "buried or dead" };
+
 // The series of single tubes have only their ready jobs.
 function charts(hasAllStates) {
   const states = hasAllStates ? ["ready", "reserved", "buried", "blocked"] : ["ready"];
   return [
     ["Jobs per second", perSecond, { put: "new", failed: "failed", completed: "completed" }],
-    ["Queue depth", rate, Object.fromEntries(states.map((name) => [name, name]))],
+    ["Queue depth", rate, Object.fromEntries(states.map((name) => [name, LABELS[name] ?? name]))],
   ];
 }

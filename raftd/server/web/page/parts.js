@@ -55,6 +55,12 @@ export const failedAttempts = (job) => job.death?.attempts ?? job.attempts;
 
 export const isReserved = (job) => job.state === "reserved";
 
+// The API also counts a dead job as buried if the job has stayed in its tube.
+export const countBuried = ({ buried, dead_buried: dead }) => buried - dead;
+
+// The mark of a job's state. `jobMarks` has the mark of a dead job.
+export const stateMark = (job) => !(job.death && job.state === "buried") && mark(job.state);
+
 export const jobMarks = (job) => [
   job.death && mark("dead", "problem"),
   job.cancelled && mark("cancelled", "warn"),

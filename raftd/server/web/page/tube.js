@@ -24,6 +24,7 @@ import { jobList, newJobList, reloadJobs, updateJobs } from "./job_list.js";
 import {
   actionButton,
   button,
+  countBuried,
   describeClient,
   jobLink,
   mark,
@@ -159,7 +160,7 @@ function tiles({ tube, workers }, deadLetters) {
     readyTiles(tube),
     tile("Reserved", tube.reserved),
     tile("Delayed", tube.delayed),
-    tile("Buried", tube.buried),
+    tile("Buried", countBuried(tube)),
     tile("Dead", tube.dead, deadLetters > 0 && `and ${count(deadLetters)} elsewhere`),
     tile("Oldest ready", shortSpan(tube.oldest_s)),
     tile("In", rate(tube.in_per_s), trend(0, "new")),

@@ -4,7 +4,7 @@ import { live, state, update } from "./app.js";
 import { spark } from "./charts.js";
 import { count, percent, plural, rate, roughSpan, shortSpan } from "./format.js";
 import { h } from "./h.js";
-import { field, mark, pager, quiet, table, tubeLink } from "./parts.js";
+import { countBuried, field, mark, pager, quiet, table, tubeLink } from "./parts.js";
 import { isResultTube } from "./tasks.js";
 
 const TUBES_SHOWN = 50;
@@ -59,7 +59,7 @@ const COLUMNS = [
   number("Delayed", "delayed", ({ tube }) => (
     isResultTube(tube.name) ? plural(tube.delayed, "result") : jobs(tube.delayed)
   )),
-  number("Buried", "buried", ({ tube }) => jobs(tube.buried)),
+  number("Buried", "buried", ({ tube }) => jobs(countBuried(tube))),
   number("Dead", "dead", ({ tube }) => jobs(tube.dead)),
   number("In /s", "in", ({ tube }) => rate(tube.in_per_s)),
   number("Out /s", "out", ({ tube }) => rate(tube.out_per_s)),

@@ -238,6 +238,7 @@ class TubeTable:
             tube.blocked,
             count_groups(tube),
             self.observations.recent(tube.name),
+            tube.dead_buried,
         )
 
 

@@ -265,8 +265,8 @@ class TubeView(Struct):
     `is_topic`: whether it was declared, so that it persists when empty. `ready`: jobs that a worker
     could get. `blocked`: jobs that wait for another job of their group. `urgent`: ready and blocked
     jobs with a priority below 1024. `bytes`: the size of all job bodies. `policy_version`: 0
-    without a policy. `dead`: jobs that a policy has declared dead. `oldest_s`: the age of the
-    oldest ready job.
+    without a policy. `dead`: jobs that a policy has declared dead. `dead_buried`: the dead jobs
+    that `buried` counts too. `oldest_s`: the age of the oldest ready job.
     `in_per_s`, `out_per_s`: new and removed jobs per second, measured by this node.
     `is_pause_endless`: whether the tube is paused until it is resumed. `recent`: the activity in
     the last four to five minutes.
@@ -295,6 +295,7 @@ class TubeView(Struct):
     blocked: int
     groups: int
     recent: Figures
+    dead_buried: int
 
 
 class JobEvent(Struct):
