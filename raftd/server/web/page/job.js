@@ -23,6 +23,7 @@ import {
   outcomeMark,
   progressBar,
   quiet,
+  readyTime,
   runningTime,
   stateMark,
   table,
@@ -164,6 +165,7 @@ function failures(job) {
 const hasDeadline = (job) => job.left_s !== null && !job.waits_for && !isResultTube(job.tube);
 
 const WAITS = {
+  children: "the end of its children; a kick cannot end this wait",
   group: "another job of its group; the tube's page shows which",
   predecessor: "the end of the reserved job that had its unique key",
 };
@@ -211,7 +213,8 @@ function properties(job) {
     ["Progress", progressBar(job)],
     ["Time limit", job.time_limit_s && span(job.time_limit_s)],
     ["Buried", !death && job.buried_at && moment(job.buried_at)],
-    hasDeadline(job) && [isReserved(job) ? "Remaining time to run" : "Ready in", span(job.left_s)],
+    hasDeadline(job) &&
+      (isReserved(job) ? ["Remaining time to run", span(job.left_s)] : ["Ready in", readyTime(job)]),
     ["Time to run", span(job.ttr_s)],
     ["Failed attempts", failedAttempts(job)],
     ["Last error", job.error && h("code", {}, job.error)],

@@ -215,6 +215,8 @@ export function queueButtons(tube, jobState) {
 
 // The maximum number of jobs in one kick.
 const MAX_KICKED = 500;
+const NOT_KICKED =
+  "A kick skips a parent that waits for its children, and a job that waits for its predecessor.";
 
 function kick(tube, jobState, words) {
   const available = tube[jobState];
@@ -245,7 +247,8 @@ function kick(tube, jobState, words) {
         dialog.progress = `${count(kicked)} of ${count(wanted)} kicked`;
         update();
       }
-      return `Kicked ${plural(kicked, "job")}.`;
+      const hasSkipped = jobState === "delayed" && kicked < wanted && !dialog.isStopped;
+      return `Kicked ${plural(kicked, "job")}.${hasSkipped ? ` ${NOT_KICKED}` : ""}`;
     },
   });
 }

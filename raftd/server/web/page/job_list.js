@@ -24,6 +24,7 @@ import {
   pager,
   progressBar,
   quiet,
+  readyTime,
   runningTime,
   stateMark,
   table,
@@ -358,7 +359,10 @@ function columns({ name, jobState }) {
   const time = (text) => text && h("time", {}, moment(text));
   const onlyFor = (...states) => () => states.includes(jobState);
   const isQueued = onlyFor("ready", "delayed");
-  const hasDelay = (job) => jobState === "delayed" && !job.waits_for && !isResultTube(name);
+  const hasDelay = (job) => (
+    jobState !== "retrying" && job.state === "delayed" && job.left_s !== null &&
+    !job.waits_for && !isResultTube(name)
+  );
   return [
     { label: "Job", cell: (job) => [jobLink(job.id), marks(job)] },
     { label: "Body", cell: bodyStart },
@@ -378,7 +382,7 @@ function columns({ name, jobState }) {
       label: "Ready in",
       has: hasDelay,
       number: true,
-      cell: (job) => span(hasDelay(job) ? job.left_s : null),
+      cell: (job) => (hasDelay(job) ? readyTime(job) : "–"),
     },
     {
       label: "Next attempt",

@@ -2,7 +2,7 @@
 
 import { closeDialog, isRunning, runAction, submitDialog } from "./actions.js";
 import { state, switchNode, update } from "./app.js";
-import { count, plural, size, span } from "./format.js";
+import { count, moment, plural, size, span } from "./format.js";
 import { h } from "./h.js";
 
 export const link = (to, text, props = {}) => h("a", { href: to, ...props }, text);
@@ -113,6 +113,12 @@ export function runningTime(job) {
   const { running_for_s: running, time_limit_s: limit } = job;
   if (running === null) return isReserved(job) && "prefetched";
   return limit ? `${span(running)} of ${span(limit)}` : span(running);
+}
+
+// The time until a delayed job becomes ready, and the moment at which it does.
+export function readyTime({ created_at: created, age_s: age, left_s: left }) {
+  const time = new Date(created).getTime() + (age + left) * 1000;
+  return [`${span(left)}, at `, h("time", {}, moment(time))];
 }
 
 export function progressBar({ id, progress, progress_text: text }) {
