@@ -173,7 +173,7 @@ def test_tubes_can_be_sorted_filtered_and_paged(cluster, queue, open_page):
     press(page, "Next →")
     page.get_by_text("page 2").wait_for()
     # the button is enabled when the start of the next page is known
-    page.locator("#page-next:enabled").wait_for()
+    page.locator(".page-next:enabled").wait_for()
     page.keyboard.press("n")
     page.get_by_text("page 3").wait_for()
     wait_for_expression(page, """document.querySelectorAll("tbody tr").length === 20""")
@@ -711,7 +711,7 @@ def test_key_right_after_sorting_does_not_use_the_cursor_of_the_previous_order(
     page = open_page(get_origin(cluster, 2), "#/tubes")
     page.get_by_label("Name contains").fill("resorted-")
     page.locator("tbody tr:first-child", has_text="resorted-59").wait_for()
-    page.locator("#page-next:enabled").wait_for()
+    page.locator(".page-next:enabled").wait_for()
     # The browser cannot render a frame between these two events.
     page.get_by_role("button", name="Tube", exact=True).evaluate(
         """(button) => {
@@ -727,11 +727,11 @@ def test_tube_list_does_not_use_the_cursor_of_the_previous_view(cluster, queue, 
     for number in range(60):
         queue.put(f"viewed-{number:02}", "x")
     page = open_page(get_origin(cluster, 2), "#/tubes")
-    page.locator("#page-next:enabled").wait_for()
+    page.locator(".page-next:enabled").wait_for()
     page.route("**/summary?*", lambda route: None)  # no reply
     page.goto(f"{get_origin(cluster, 2)}/#/tubes/buried")
     page.get_by_text("Loading …").wait_for()
-    assert page.locator("#page-next:enabled").count() == 0
+    assert page.locator(".page-next:enabled").count() == 0
 
 
 @pytest.mark.parametrize(
@@ -752,7 +752,7 @@ def test_late_reply_does_not_replace_the_current_page(cluster, open_page, view, 
     press(page, "Next →")
     wait_for(lambda: get_page_number(page) == 2 and late)
     press(page, "← Previous")
-    page.locator("#page-next:enabled").wait_for()
+    page.locator(".page-next:enabled").wait_for()
     reply(late[0], "second page")
     late[0].request.response().finished()
     # The page handles the reply before that of a later request, and draws it in the next frame.

@@ -46,7 +46,7 @@ def test_workers_are_paged(cluster, open_page):
             connection = stack.enter_context(socket.create_connection(cluster.address(3, "line")))
             connection.sendall(b"reserve\r\n")
         page = open_page(get_origin(cluster, 1), "#/workers")
-        page.locator("#page-next:enabled").wait_for()
+        page.locator(".page-next:enabled").wait_for()
         assert page.locator("tbody tr").count() == 100
         press(page, "Next →")
         page.locator("tbody tr").nth(1).wait_for(state="detached")

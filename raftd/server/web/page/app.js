@@ -16,6 +16,7 @@ export const state = {
   signedOut: "", // the reason why the user must sign in
   wantsReadOnly: false, // whether the next session is read-only
   view: null,
+  hash: "", // the address of the view
   otherNodes: [], // [node, address] of other dashboards
   nextNode: null, // the node to switch to
 };
@@ -55,6 +56,14 @@ export function drawIfScheduled() {
   isDrawScheduled = false;
   draw();
 }
+
+// Keep a choice of the user with the current entry of the browser's history, for going back.
+export function remember(key, value) {
+  const isShown = state.hash === location.hash;
+  if (isShown) history.replaceState({ ...history.state, [key]: value }, "");
+}
+
+export const recall = (key) => history.state?.[key];
 
 // -- the session --------------------------------------------------------------------------------
 

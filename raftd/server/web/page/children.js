@@ -13,6 +13,7 @@ import {
   errorText,
   excerpt,
   facts,
+  isPastEnd,
   jobLink,
   jobMarks,
   noneFound,
@@ -67,7 +68,13 @@ async function loadPage(list) {
   } catch (error) {
     [page, problem] = [null, error.message];
   }
-  if (list.loading === loading) Object.assign(list, { page, problem, loading: null });
+  if (list.loading !== loading) return;
+  if (page && isPastEnd(list.pageStarts, getRows(page), page.more)) {
+    list.pageStarts = list.pageStarts.slice(0, -1);
+    await loadPage(list);
+    return;
+  }
+  Object.assign(list, { page, problem, loading: null });
   update();
 }
 

@@ -18,6 +18,7 @@ import {
   excerpt,
   failedAttempts,
   field,
+  isPastEnd,
   isReserved,
   jobLink,
   jobMarks,
@@ -144,7 +145,16 @@ async function loadPage(list, isWanted) {
   for (let step = 1; !page.jobs.length && page.more && step < UPDATE_STEPS; step += 1) {
     page = await loadAfter(page.after);
   }
-  if (isWanted()) list.page = page;
+  if (isWanted()) showPage(list, page);
+}
+
+function showPage(list, page) {
+  if (isPastEnd(list.pageStarts, page.jobs, page.more)) {
+    list.pageStarts = list.pageStarts.slice(0, -1);
+    reloadJobs(list);
+  } else {
+    list.page = page;
+  }
 }
 
 async function loadEnded(list, isWanted) {
@@ -155,7 +165,7 @@ async function loadEnded(list, isWanted) {
 async function loadFinished(list, isWanted) {
   const after = list.pageStarts.at(-1);
   const page = await loadRecords(list.name, getFilter(list), after, JOBS_SHOWN, isWanted);
-  if (isWanted()) list.page = page;
+  if (isWanted()) showPage(list, page);
 }
 
 function runSearch(list, search) {

@@ -64,6 +64,7 @@ function show() {
   const [name, ...rest] = parseLocation();
   state.view = Object.hasOwn(VIEWS, name) ? VIEWS[name](...rest) : unknownView();
   state.name = name;
+  state.hash = location.hash;
   state.dialog = null;
   // The tubes of the last summary belong to the previous view.
   const none = { tubes: undefined, more: false, tube: undefined, attention: null };
@@ -289,8 +290,8 @@ function keyPressed(event) {
   const tab = wasAfterG && TABS.find(([, , key]) => key === event.key);
   if (tab) openTab(tab[0]);
   else if (event.key === "?") help();
-  else if (event.key === "n") document.getElementById("page-next")?.click();
-  else if (event.key === "p") document.getElementById("page-before")?.click();
+  else if (event.key === "n") document.querySelector(".page-next")?.click();
+  else if (event.key === "p") document.querySelector(".page-before")?.click();
   else if (event.key === "j") focusInput(event, "#job-search");
   else if (event.key === "/") focusInput(event, "input[type=search], .filters input");
 }

@@ -226,17 +226,22 @@ function header({ label, number, sort, title }, order) {
   );
 }
 
+// Whether the current page has lost all its rows, so that the previous page must be shown.
+export const isPastEnd = (pageStarts, rows, hasMore) => (
+  pageStarts.length > 1 && !rows.length && !hasMore
+);
+
 // Page navigation. `pageStarts` has the start of each page up to the current one.
-export function pager({ pageStarts, next, go }) {
+export function pager({ pageStarts, next, go, label = "Pages" }) {
   const isFirst = pageStarts.length === 1;
   if (isFirst && !next) return null;
   const previous = () => go(pageStarts.slice(0, -1));
   return h(
     "nav",
-    { class: "pager", "aria-label": "Pages" },
-    button("← Previous", previous, { disabled: isFirst, id: "page-before" }),
+    { class: "pager", "aria-label": label },
+    button("← Previous", previous, { disabled: isFirst, class: "page-before" }),
     h("span", {}, `page ${pageStarts.length}`),
-    button("Next →", () => go([...pageStarts, next]), { disabled: !next, id: "page-next" }),
+    button("Next →", () => go([...pageStarts, next]), { disabled: !next, class: "page-next" }),
   );
 }
 

@@ -2,68 +2,38 @@
 
 import { openDialog } from "./actions.js";
 import { call, get, path } from "./api.js";
-import { isAllowed, update } from "./app.js";
+import { isAllowed } from "./app.js";
 import { count, moment } from "./format.js";
 import { h } from "./h.js";
-import {
-  actionButton,
-  button,
-  errorText,
-  jobLink,
-  mark,
-  noneFound,
-  pager,
-  quiet,
-  table,
-  tubeLink,
-} from "./parts.js";
+import { newPagedList, pagedList, reloadList, updateList } from "./paged_list.js";
+import { actionButton, button, jobLink, mark, noneFound, table, tubeLink } from "./parts.js";
 
 const PAGE_SIZE = 100;
 const FRESH_MS = 5000;
 
 export function schedulesView() {
-  const view = { title: "Schedules", page: null, pageStarts: [""], problem: "", loadedAt: 0 };
-  view.summaryReceived = () => {
-    if (Date.now() - view.loadedAt > FRESH_MS) view.reload();
-  };
-  view.reload = async () => {
-    view.loadedAt = Date.now();
-    const { pageStarts } = view;
-    try {
-      const page = await get("/v1/schedules", { after: pageStarts.at(-1), limit: PAGE_SIZE });
-      // The user may have moved to another page.
-      if (pageStarts === view.pageStarts) Object.assign(view, { page, problem: "" });
-    } catch (problem) {
-      view.problem = problem.message;
-    }
-    update();
-  };
-  const go = (pageStarts) => {
-    view.pageStarts = pageStarts;
-    view.page.more = false; // until the page has arrived
-    view.reload();
-  };
-  view.render = () => {
-    const { page, pageStarts, problem } = view;
-    return [
+  const list = newPagedList("schedules", loadPage, FRESH_MS);
+  return {
+    title: "Schedules",
+    summaryReceived: () => updateList(list),
+    reload: () => reloadList(list),
+    render: () => [
       h("h1", {}, "Schedules"),
-      problem && errorText(problem),
-      !page
-        ? quiet("Loading …")
-        : [
-            table({
-              caption: "Schedules",
-              columns: COLUMNS,
-              rows: page.schedules,
-              key: (entry) => entry.name,
-              empty: `${noneFound("No schedules")} Create one with “raftd schedule add”.`,
-            }),
-            pager({ pageStarts, next: page.more && page.schedules.at(-1).name, go }),
-          ],
-      h("p", {}, button("Refresh", view.reload)),
-    ];
+      pagedList(list, (rows) => table({
+        caption: "Schedules",
+        columns: COLUMNS,
+        rows,
+        key: (entry) => entry.name,
+        empty: `${noneFound("No schedules")} Create one with “raftd schedule add”.`,
+      })),
+      h("p", { key: "refresh" }, button("Refresh", () => reloadList(list))),
+    ],
   };
-  return view;
+}
+
+async function loadPage(after) {
+  const { schedules: rows, more } = await get("/v1/schedules", { after, limit: PAGE_SIZE });
+  return { rows, next: more && rows.at(-1).name };
 }
 
 function rule({ cron, zone, every_s: every, at }) {

@@ -4,7 +4,7 @@ import { live, state, update } from "./app.js";
 import { spark } from "./charts.js";
 import { count, percent, plural, rate, roughSpan, shortSpan } from "./format.js";
 import { h } from "./h.js";
-import { countBuried, field, mark, pager, quiet, table, tubeLink } from "./parts.js";
+import { countBuried, field, isPastEnd, mark, pager, quiet, table, tubeLink } from "./parts.js";
 import { isResultTube } from "./tasks.js";
 
 const TUBES_SHOWN = 50;
@@ -102,6 +102,10 @@ export function tubesView(initial = "") {
   };
   return {
     title: "Tubes",
+    summaryReceived: ({ tubes, more }) => {
+      const { pageStarts } = selection;
+      if (isPastEnd(pageStarts, tubes, more)) change({ pageStarts: pageStarts.slice(0, -1) });
+    },
     watch: () => {
       const { sort, contains, having, pageStarts } = selection;
       const filter = PURPOSES.includes(having)

@@ -1,43 +1,57 @@
 // Users and the audit log. Users can only be changed on the command line.
 
 import { get } from "./api.js";
-import { state, update } from "./app.js";
+import { state } from "./app.js";
 import { count, moment, span } from "./format.js";
 import { h } from "./h.js";
-import { button, errorText, facts, pager, quiet, table } from "./parts.js";
+import { newPagedList, pagedList, reloadList, updateList } from "./paged_list.js";
+import { button, facts, table } from "./parts.js";
+
+const FRESH_MS = 5000;
 
 export function usersView() {
-  const view = { title: "Users", users: null, records: null, pageStarts: [""], problem: "" };
-  view.reload = async () => {
-    if (!state.session?.operates) return;
-    const { pageStarts } = view;
-    try {
-      const [users, records] = await Promise.all([
-        get("/v1/users"),
-        get("/v1/audit", { before: pageStarts.at(-1) }),
-      ]);
-      // The user may have moved to another page.
-      if (pageStarts === view.pageStarts) Object.assign(view, { users, records, problem: "" });
-    } catch (problem) {
-      view.problem = problem.message;
-    }
-    update();
-  };
-  view.render = () => [
-    h("h1", {}, "Users"),
-    state.session.has_users
-      ? ownPermissions()
-      : h(
-          "p",
-          {},
-          "Authentication is disabled: every client has full access. ",
-          h("code", {}, "raftd init"),
-          " creates the first user.",
+  const users = newPagedList("users", loadUsers, FRESH_MS);
+  const records = newPagedList("audit log", loadRecords, FRESH_MS);
+  const getLists = () => (state.session.operates ? [users, records] : []);
+  const reload = () => getLists().forEach(reloadList);
+  return {
+    title: "Users",
+    summaryReceived: () => getLists().forEach(updateList),
+    reload,
+    render: () => {
+      const { has_users: hasUsers, operates } = state.session;
+      return [
+        h("h1", {}, "Users"),
+        hasUsers
+          ? ownPermissions()
+          : h(
+              "p",
+              {},
+              "Authentication is disabled: every client has full access. ",
+              h("code", {}, "raftd init"),
+              " creates the first user.",
+            ),
+        operates && hasUsers && h("section", { key: "users" }, pagedList(users, userTable)),
+        operates && h(
+          "section",
+          { key: "records" },
+          h("h2", {}, "Audit log"),
+          pagedList(records, recordTable),
+          h("p", { key: "refresh" }, button("Refresh", reload)),
         ),
-    view.problem && errorText(view.problem),
-    state.session.operates && [users(view), auditLog(view)],
-  ];
-  return view;
+      ];
+    },
+  };
+}
+
+async function loadUsers(after) {
+  const { users: rows, more } = await get("/v1/users", { after });
+  return { rows, next: more && rows.at(-1).name };
+}
+
+async function loadRecords(before) {
+  const { records: rows, more } = await get("/v1/audit", { before });
+  return { rows, next: more && rows.at(-1).number };
 }
 
 const describeGrant = (grant) => `${grant.is_denied ? "not " : ""}${grant.right} ${grant.tubes}`;
@@ -71,8 +85,7 @@ function describeCredentials({ tokens, has_password: hasPassword }) {
   return names.join(", ") || "none";
 }
 
-function users(view) {
-  if (!state.session.has_users || !view.users) return null;
+function userTable(rows) {
   return table({
     caption: "Users",
     columns: [
@@ -81,39 +94,25 @@ function users(view) {
       { label: "Credentials", cell: describeCredentials },
       { label: "Quota", cell: describeQuota },
     ],
-    rows: view.users.users,
+    rows,
     key: (user) => user.name,
     empty: "No users.",
   });
 }
 
-function auditLog(view) {
-  const { pageStarts, problem, records } = view;
-  const heading = h("h2", {}, "Audit log");
-  const refresh = h("p", {}, button("Refresh", view.reload));
-  if (!records) return [heading, refresh, !problem && quiet("Loading …")];
-  const go = (pageStarts) => {
-    view.pageStarts = pageStarts;
-    records.more = false; // until the page has arrived
-    view.reload();
-  };
-  return [
-    heading,
-    table({
-      caption: "Audit log",
-      columns: [
-        { label: "Time", cell: (record) => h("time", {}, moment(record.time)) },
-        { label: "User", cell: (record) => record.user || "–" },
-        { label: "Action", cell: (record) => record.what },
-        { label: "Object", cell: (record) => record.to },
-        { label: "Jobs", number: true, cell: (record) => (record.jobs ? count(record.jobs) : "") },
-        { label: "Node", number: true, cell: (record) => record.node },
-      ],
-      rows: records.records,
-      key: (record) => record.number,
-      empty: "No records.",
-    }),
-    pager({ pageStarts, next: records.more && records.records.at(-1).number, go }),
-    refresh,
-  ];
+function recordTable(rows) {
+  return table({
+    caption: "Audit log",
+    columns: [
+      { label: "Time", cell: (record) => h("time", {}, moment(record.time)) },
+      { label: "User", cell: (record) => record.user || "–" },
+      { label: "Action", cell: (record) => record.what },
+      { label: "Object", cell: (record) => record.to },
+      { label: "Jobs", number: true, cell: (record) => (record.jobs ? count(record.jobs) : "") },
+      { label: "Node", number: true, cell: (record) => record.node },
+    ],
+    rows,
+    key: (record) => record.number,
+    empty: "No records.",
+  });
 }

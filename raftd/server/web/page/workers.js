@@ -2,21 +2,11 @@
 
 import { openDialog } from "./actions.js";
 import { call, get, path } from "./api.js";
-import { canOperate, state, update } from "./app.js";
+import { canOperate, state } from "./app.js";
 import { count, span } from "./format.js";
 import { h } from "./h.js";
-import {
-  button,
-  errorText,
-  excerpt,
-  jobLink,
-  mark,
-  noneFound,
-  pager,
-  quiet,
-  table,
-  tubeLink,
-} from "./parts.js";
+import { newPagedList, pagedList, reloadList, updateList } from "./paged_list.js";
+import { button, excerpt, jobLink, mark, noneFound, quiet, table, tubeLink } from "./parts.js";
 
 const PAGE_SIZE = 100;
 const FRESH_MS = 2000;
@@ -24,50 +14,24 @@ const FRESH_MS = 2000;
 const MAX_LINKS = 3;
 
 export function workersView() {
-  const view = { title: "Workers", page: null, pageStarts: [""], problem: "", loadedAt: 0 };
-  view.summaryReceived = () => {
-    if (Date.now() - view.loadedAt > FRESH_MS) view.reload();
-  };
-  view.reload = async () => {
-    view.loadedAt = Infinity; // a page can take several requests
-    const { pageStarts } = view;
-    try {
-      const page = await loadPage(pageStarts.at(-1));
-      // The user may have moved to another page.
-      if (pageStarts === view.pageStarts) Object.assign(view, { page, problem: "" });
-    } catch (problem) {
-      view.problem = problem.message;
-    }
-    view.loadedAt = Date.now();
-    update();
-  };
-  const go = (pageStarts) => {
-    view.pageStarts = pageStarts;
-    view.page.more = false; // until the page has arrived
-    view.reload();
-  };
-  view.render = () => {
-    const { page, pageStarts, problem } = view;
-    return [
+  const list = newPagedList("workers", loadPage, FRESH_MS);
+  return {
+    title: "Workers",
+    summaryReceived: () => updateList(list),
+    reload: () => reloadList(list),
+    render: () => [
       h("h1", {}, "Workers"),
-      problem && errorText(problem),
-      !page
-        ? quiet("Loading …")
-        : [
-            h("div", { class: "workers" }, table({
-              caption: "Workers",
-              columns: columns(),
-              rows: page.workers,
-              key: (worker) => worker.id,
-              empty: pageStarts.length > 1 ? "No more workers." : noneFound("No workers"),
-            })),
-            pager({ pageStarts, next: page.more && page.after, go }),
-          ],
+      pagedList(list, (rows) => h("div", { class: "workers" }, table({
+        caption: "Workers",
+        columns: columns(),
+        rows,
+        key: (worker) => worker.id,
+        empty: noneFound("No workers"),
+      }))),
       quiet("A worker is a client that holds jobs or waits for them. Jobs that were reserved " +
         "over HTTP have no session, and are listed only on the page of their tube."),
-    ];
+    ],
   };
-  return view;
 }
 
 // The node limits the work for each request, so a reply can have fewer workers than requested.
@@ -78,7 +42,7 @@ async function loadPage(start) {
     const step = await get("/v1/workers", { after: page.after, limit });
     Object.assign(page, step, { workers: [...page.workers, ...step.workers] });
   }
-  return page;
+  return { rows: page.workers, next: page.more && page.after };
 }
 
 const MARKS = { silent: "warn", disconnected: "problem" };
