@@ -151,3 +151,19 @@ def test_restart_is_not_reported_as_a_revocation(cluster, page):
     cluster.start(1)
     page.get_by_text("A node ends its sessions when it restarts.").wait_for()
     assert page.locator(".banner").count() == 0
+
+
+def test_pages_report_a_missing_majority_and_recover(cluster, page):
+    sign_in(page, f"{cluster.origin(1)}/#/nodes")
+    cluster.kill(2)
+    cluster.kill(3)
+    page.locator(".banner", has_text="No leader").wait_for()
+    page.get_by_role("link", name="Download a backup").click()
+    page.get_by_role("link", name="Users").click()
+    wait_for_message(page, "Download a backup: The request was not committed in time")
+    for subject in ("users", "audit log"):
+        page.get_by_text(f"Cannot load the {subject}.").wait_for()
+    assert "Loading …" not in page.inner_text("main")
+    cluster.start(2)
+    page.get_by_role("rowheader", name="tester").wait_for()
+    page.get_by_text("Cannot load the users.").wait_for(state="detached")

@@ -1,7 +1,7 @@
 // The members of the cluster and their administration.
 
-import { openDialog } from "./actions.js";
-import { call, path } from "./api.js";
+import { openDialog, runAction } from "./actions.js";
+import { call, get, path } from "./api.js";
 import { canOperate, nodeAddress, state } from "./app.js";
 import { clusterPicture, leaderChanges } from "./cluster.js";
 import { count, latency, plural, shortSpan, size } from "./format.js";
@@ -44,7 +44,7 @@ export function nodesView() {
             "p",
             { class: "buttons" },
             button("Add a node …", summary.auto_membership ? explainAutoJoin : add),
-            h("a", { class: "button", href: "/v1/backup", download: true }, "Download a backup"),
+            link("/v1/backup", "Download a backup", { class: "button", onclick: downloadBackup }),
           ),
           quiet(
             "A backup contains all acknowledged jobs, for “raftd restore”. It is not encrypted; " +
@@ -61,6 +61,17 @@ export function nodesView() {
       ];
     },
   };
+}
+
+// A page does not learn why a download fails, so first check that the node can read the cluster.
+function downloadBackup(event) {
+  event.preventDefault();
+  const { href } = event.target;
+  runAction("Download a backup", async () => {
+    await get("/v1/users", { limit: 1 });
+    Object.assign(document.createElement("a"), { href, download: "" }).click();
+    return "The download starts when the node has written the backup.";
+  });
 }
 
 function describeNodes(nodes, cluster) {

@@ -33,9 +33,10 @@ class BackupApi(QueueApi):
         call = request.call
         if call.is_cross_site:  # a link on another site could start a download of all data
             raise Rejected("cross-site")
-        with self._exchange(request, SNAPSHOT_TIMEOUT_S) as exchange:
+        with self._exchange(request) as exchange:  # without a majority, fail as soon as any read
             if not await exchange.read(check_operator(exchange.permissions)):
                 raise Rejected("not-authorized")
+        with self._exchange(request, SNAPSHOT_TIMEOUT_S) as exchange:
             snapshot, problem = await exchange.wait(back_up(self._node))
         if snapshot is None:
             raise Rejected("no-snapshot", problem)
