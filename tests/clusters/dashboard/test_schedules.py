@@ -35,3 +35,16 @@ def test_page_that_loses_its_last_row_gives_way_to_the_previous(cluster, queue, 
     page.locator("tr", has_text="s100").get_by_role("button", name="Remove …").click()
     confirm(page, "Remove")
     page.get_by_role("rowheader", name="s000").wait_for()
+
+
+def test_intervals_and_runs_are_stated_exactly(cluster, queue, open_page):
+    for name, every_s in (("a", 0.4), ("b", 1.5), ("c", 604_800), ("d", 90_061)):
+        queue.set_schedule(name, {"tube": name, "every_s": every_s, "overlap": "skip"})
+    page = open_page(get_origin(cluster, 1), "#/schedules")
+    weekly = page.locator("tr", has_text="every 7 d")
+    weekly.get_by_role("button", name="Run now").click()
+    weekly.get_by_role("link", name="#").wait_for()
+    assert f"\t–\t#{queue.peek_next('c', 'ready').id}\t" in weekly.inner_text()
+    assert page.locator("thead th").all_inner_texts()[4:6] == ["Last due", "Last job"]
+    rules = page.locator("tbody th + td").all_inner_texts()
+    assert rules == ["every 0.4 s", "every 1.5 s", "every 7 d", "every 1 d 1 h 1 min 1 s"]

@@ -36,6 +36,16 @@ export function span(seconds) {
   return `${Math.floor(seconds / unit)} ${name}${rest ? ` ${rest} ${smallerName}` : ""}`;
 }
 
+// A duration in all its units, to the millisecond.
+export function exactSpan(seconds) {
+  let restMs = Math.round(seconds * 1000);
+  return UNITS.map(([unit, name]) => {
+    const amount = name === "s" ? restMs / 1000 : Math.floor(restMs / (unit * 1000));
+    restMs %= unit * 1000;
+    return amount && `${amount} ${name}`;
+  }).filter(Boolean).join(" ");
+}
+
 // A duration in its largest unit, for narrow columns.
 export const shortSpan = (seconds) => span(seconds).split(" ").slice(0, 2).join(" ");
 

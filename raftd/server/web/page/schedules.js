@@ -3,7 +3,7 @@
 import { openDialog } from "./actions.js";
 import { call, get, path } from "./api.js";
 import { isAllowed } from "./app.js";
-import { count, moment } from "./format.js";
+import { count, exactSpan, moment } from "./format.js";
 import { h } from "./h.js";
 import { newPagedList, pagedList, reloadList, updateList } from "./paged_list.js";
 import { actionButton, button, jobLink, mark, noneFound, table, tubeLink } from "./parts.js";
@@ -38,11 +38,7 @@ async function loadPage(after) {
 
 function rule({ cron, zone, every_s: every, at }) {
   if (cron) return [h("code", {}, cron), zone ? ` in ${zone}` : ""];
-  return every ? `every ${count(every)} s` : `once, ${moment(at)}`;
-}
-
-function lastRun({ last, last_job: job }) {
-  return last ? [moment(last), " ", job && jobLink(job)] : "never";
+  return every ? `every ${exactSpan(every)}` : `once, ${moment(at)}`;
 }
 
 const COLUMNS = [
@@ -53,8 +49,13 @@ const COLUMNS = [
     label: "Next run (local time)",
     cell: (entry) => (entry.is_paused ? "paused" : moment(entry.next)),
   },
-  { label: "Last run", cell: lastRun },
-  { label: "Runs", number: true, cell: (entry) => count(entry.put) },
+  {
+    label: "Last due",
+    title: "the last scheduled time, even if that run was skipped",
+    cell: (entry) => moment(entry.last),
+  },
+  { label: "Last job", cell: ({ last_job: job }) => (job ? jobLink(job) : "–") },
+  { label: "Scheduled runs", number: true, cell: (entry) => count(entry.put) },
   { label: "Skipped", number: true, cell: (entry) => count(entry.skipped) },
   { label: "Actions", cell: actions },
 ];
