@@ -97,3 +97,26 @@ def test_double_click_acts_once(cluster, queue, open_page):
     wait_for_message(page, "Resumed twice.")
     assert [url.rpartition("/")[2] for url in posts] == ["run", "pause", "pause"]
     assert queue.stats("twice").ready == 1
+
+
+def test_policy_form_explains_errors_and_recovers_from_a_conflict(cluster, queue, open_page):
+    queue.put("limited", "x")
+    page = open_page(get_origin(cluster, 1), "#/tube/limited", allow_errors=True)
+    press(page, "Set a policy …")
+    field = page.get_by_label("Policy (JSON)")
+    assert field.input_value() == "{}"
+    queue.set_policy("limited", {"max_jobs": 9})
+    for text, problem in (
+        ('{"rate": 5,}', "The policy must be JSON"),
+        ('{"rate": 0}', "“rate” must be at least 0.00000001."),
+        ('{"max_jobs": "9"}', "“max_jobs” must be a whole number."),
+        ('{"rat": 5}', "The input has the unknown field “rat”."),
+        ('{"rate": 5}', 'The policy was meanwhile changed to {"max_jobs":9}.'),
+    ):
+        field.fill(text)
+        confirm(page, "Save")
+        wait_for_problem(page, problem)
+    confirm(page, "Save")
+    wait_for_message(page, "Saved the policy.")
+    policy = queue.policy("limited").policy
+    assert (policy.rate, policy.max_attempts) == (5, None)

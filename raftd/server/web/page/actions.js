@@ -2,6 +2,7 @@
 // runs, and its error is always shown.
 
 import { mustSignIn, showMessage, state, update } from "./app.js";
+import { explainProblem } from "./invalid_input.js";
 
 // The descriptions of the actions in progress.
 const running = new Set();
@@ -80,7 +81,7 @@ export function submitDialog() {
     }
   };
   runAction(dialog.title.replace(/\?$/, ""), act, (problem) => {
-    dialog.problem = problem.message;
+    dialog.problem = explainProblem(problem, dialog.fields ?? []);
     return state.dialog === dialog; // the user may have gone to another view
   });
 }

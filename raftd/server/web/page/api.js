@@ -5,6 +5,7 @@ export class Problem extends Error {
   constructor(status, { title = `The node replied with status ${status}`, detail, type } = {}) {
     super(detail && detail !== title ? `${title}. ${detail}` : title);
     this.status = status;
+    this.detail = detail ?? "";
     this.name = type?.split("#")[1] ?? "";
   }
 }

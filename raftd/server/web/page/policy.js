@@ -1,15 +1,30 @@
 // The policy of a tube.
 
 import { openDialog } from "./actions.js";
-import { call, path, withParameters } from "./api.js";
+import { call, get, path, withParameters } from "./api.js";
 import { isAllowed } from "./app.js";
 import { h } from "./h.js";
 import { requireJson } from "./json.js";
 import { button, facts, mark, quiet } from "./parts.js";
 
-function policyPath({ name, policy: current }, options = {}) {
-  const parameters = { version: current?.version ?? 0, ...options };
-  return withParameters(path("v1", "tubes", name, "policy"), parameters);
+// Return a function that changes the policy that the user has seen. After a conflict, its error
+// shows the current policy, which the next call changes.
+function makeChange({ name, policy: seen }) {
+  const url = path("v1", "tubes", name, "policy");
+  let version = seen?.version ?? 0;
+  return async (method, body, options = {}) => {
+    try {
+      await call(method, withParameters(url, { version, ...options }), body);
+    } catch (problem) {
+      if (problem.name !== "policy-changed") throw problem;
+      const current = await get(url).catch((error) => {
+        if (error.name !== "no-policy") throw error;
+      });
+      version = current?.version ?? 0;
+      const change = current ? `changed to ${JSON.stringify(current.policy)}` : "removed";
+      throw new Error(`The policy was meanwhile ${change}. To continue anyway, submit again.`);
+    }
+  };
 }
 
 const describe = (value = "none") => (typeof value === "string" ? value : JSON.stringify(value));
@@ -44,8 +59,8 @@ export function policySection(view) {
 const EXAMPLE = { max_attempts: 5, dead_letter: "dead", time_limit_s: 300 };
 
 function setPolicy(view) {
-  const url = policyPath(view, { override: true });
-  const value = JSON.stringify(view.policy?.policy ?? { max_attempts: 5 }, null, 2);
+  const change = makeChange(view);
+  const value = JSON.stringify(view.policy?.policy ?? {}, null, 2);
   openDialog({
     title: `Policy of ${view.name}`,
     text: [
@@ -57,21 +72,21 @@ function setPolicy(view) {
     verb: "Save",
     fields: [{ name: "text", label: "Policy (JSON)", kind: "area", rows: 12, value }],
     act: async ({ text }) => {
-      await call("PUT", url, requireJson(text, "The policy"));
+      await change("PUT", requireJson(text, "The policy"), { override: true });
       return "Saved the policy.";
     },
   });
 }
 
 function removePolicy(view) {
-  const url = policyPath(view);
+  const change = makeChange(view);
   openDialog({
     title: `Remove the policy of ${view.name}?`,
     text: "Dead jobs stay dead.",
     verb: "Remove",
     isDangerous: true,
     act: async () => {
-      await call("DELETE", url);
+      await change("DELETE");
       return "Removed the policy.";
     },
   });
