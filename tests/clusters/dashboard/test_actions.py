@@ -120,3 +120,19 @@ def test_policy_form_explains_errors_and_recovers_from_a_conflict(cluster, queue
     wait_for_message(page, "Saved the policy.")
     policy = queue.policy("limited").policy
     assert (policy.rate, policy.max_attempts) == (5, None)
+
+
+def test_dead_job_runs_again_with_a_corrected_argument(cluster, queue, open_page):
+    queue.set_policy("prices", {"dead_letter": "prices-dead"})
+    id = queue.put("prices", '{"currency": "UDS"}')
+    queue.reserve("prices").dead_letter("KeyError")
+    page = open_page(get_origin(cluster, 1), f"#/job/{id}")
+    press(page, "Run again …")
+    body = page.locator("dialog").get_by_label("Body")
+    body.fill('{"currency": USD}')
+    confirm(page, "Put job")
+    wait_for_problem(page, "The body must be JSON")
+    body.fill('{"currency": "USD"}')
+    confirm(page, "Put job")
+    wait_for_message(page, " created.")
+    assert [job.body for job in queue.find("prices")] == [b'{"currency": "USD"}']

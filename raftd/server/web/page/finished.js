@@ -5,6 +5,7 @@ import { get, path } from "./api.js";
 import { isAllowed } from "./app.js";
 import { moment, span } from "./format.js";
 import { h } from "./h.js";
+import { isJson, requireJson } from "./json.js";
 import { actionButton, excerpt, failedAttempts, jobLink, outcomeMark, table } from "./parts.js";
 import { putOnce } from "./put.js";
 import { BODY_BYTES, bodyStart } from "./search.js";
@@ -65,9 +66,13 @@ export function recordTable(rows, empty) {
   }));
 }
 
-export function runAgainButton({ id, tube, is_body_cut: isCut }) {
+// The copy of a dead job goes to the tube in which the job has died.
+const findTube = (job) => (job.death ? job.death.tube : job.tube);
+
+export function runAgainButton(job) {
+  const { id, is_body_cut: isCut } = job;
   const title = isCut ? "The history has only the beginning of this job's body." : null;
-  return isAllowed("put", tube) &&
+  return findTube(job) && isAllowed("put", findTube(job)) && !job.is_damaged &&
     actionButton("Run again …", `Load job ${id}`, () => askRunAgain(id), { disabled: isCut, title });
 }
 
@@ -78,13 +83,19 @@ async function askRunAgain(id) {
   const copy = { base64, headers, priority, ttr_s, time_limit_s: job.time_limit_s ?? undefined };
   if (group) copy.group = group;
   if (job.unique) copy.unique = { key: job.unique };
+  const tube = findTube(job);
+  const needsJson = /^\s*[{[]/.test(job.body ?? "") && isJson(job.body);
   openDialog({
     title: `Run job ${id} again?`,
-    text: `This puts a new job into ${job.tube}, with the same headers, group and unique key.`,
+    text: [
+      `This puts a new job into ${tube}, with the same headers, group and unique key.`,
+      job.death && " The dead job stays until you delete it.",
+    ],
     verb: "Put job",
     fields: base64 ? [] : [{ name: "body", label: "Body", kind: "area", value: job.body }],
     act: async (edited, dialog) => {
-      const { ids, exists } = await putOnce(dialog, job.tube, { ...copy, ...edited });
+      if (needsJson) requireJson(edited.body, "The body");
+      const { ids, exists } = await putOnce(dialog, tube, { ...copy, ...edited });
       if (exists) throw new Error(`Job ${ids[0]} already has this unique key.`);
       return `Job ${ids[0]} created.`;
     },

@@ -173,7 +173,8 @@ const WAITS = {
 const isFailedTry = (checkpoint) => checkpoint.startsWith("error");
 
 function actions(job) {
-  if (!isAllowed("manage", job.tube)) return null;
+  const runAgain = job.death && runAgainButton(job);
+  if (!isAllowed("manage", job.tube)) return runAgain && h("p", { class: "buttons" }, runAgain);
   // A kick ends the backoff of a step, but no other wait.
   const isBackoff = !job.awaits || [job.awaits, ...job.other_awaits].some(isFailedTry);
   const isKickable = (job.state === "delayed" && hasDeadline(job) && isBackoff) ||
@@ -187,6 +188,7 @@ function actions(job) {
     { class: "buttons" },
     isKickable && actionButton("Kick", `Kick job ${job.id}`, kick, { class: "main" }),
     jobButtons(job, job.death ? ["Replay", "Cancel", "Delete"] : ["Cancel", "Delete"]),
+    runAgain,
     job.cancelled && h("span", { class: "quiet" }, job.checkpoints ? CLEANS_UP : IS_REMOVED),
   );
 }
@@ -213,8 +215,8 @@ function properties(job) {
     ["Progress", progressBar(job)],
     ["Time limit", job.time_limit_s && span(job.time_limit_s)],
     ["Buried", !death && job.buried_at && moment(job.buried_at)],
-    hasDeadline(job) &&
-      (isReserved(job) ? ["Remaining time to run", span(job.left_s)] : ["Ready in", readyTime(job)]),
+    hasDeadline(job) && isReserved(job) && ["Remaining time to run", span(job.left_s)],
+    hasDeadline(job) && !isReserved(job) && ["Ready in", readyTime(job)],
     ["Time to run", span(job.ttr_s)],
     ["Failed attempts", failedAttempts(job)],
     ["Last error", job.error && h("code", {}, job.error)],
