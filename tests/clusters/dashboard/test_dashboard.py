@@ -638,6 +638,16 @@ def test_nodes_table_fits_a_laptop_and_actions_are_last(cluster, open_page):
     assert page.locator("thead th").last.inner_text() == "Actions"
 
 
+def test_actions_are_on_the_screen_of_a_phone(cluster, queue, open_page):
+    queue.set_schedule("beat", {"tube": "kinds", "body": "x", "every_s": 3600})
+    page = open_page(get_origin(cluster, 1), **PHONE)
+    for view, action in (("Schedules", "Run now"), ("Nodes", "Make leader …")):
+        page.get_by_role("navigation", name="Views").get_by_role("link", name=view).click()
+        box = page.get_by_role("button", name=action).first.bounding_box()
+        assert box["x"] + box["width"] <= PHONE["viewport"]["width"]
+    queue.set_schedule("beat", None)
+
+
 def test_color_scheme_is_saved(cluster, open_page):
     page = open_page(get_origin(cluster, 1))
     dark_button = page.get_by_role("button", name="Use dark colors")

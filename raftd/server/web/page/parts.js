@@ -188,7 +188,7 @@ export function choice(label, options, current, choose, ...more) {
 // can sort the table.
 export function table({ caption, columns, rows, key, empty, order }) {
   const cell = (column, row, index) => {
-    const props = { key: column.label, class: column.number ? "number" : null };
+    const props = { key: column.label, class: columnClass(column) };
     return index
       ? h("td", props, column.cell(row))
       : h("th", { ...props, scope: "row" }, column.cell(row));
@@ -214,8 +214,13 @@ export function table({ caption, columns, rows, key, empty, order }) {
   );
 }
 
-function header({ label, number, sort, title }, order) {
-  const props = { key: label, scope: "col", class: number ? "number" : null, title };
+const columnClass = ({ label, number }) => (
+  number ? "number" : label === "Actions" && "actions"
+);
+
+function header(column, order) {
+  const { label, sort, title } = column;
+  const props = { key: label, scope: "col", class: columnClass(column), title };
   if (!order || !sort) return h("th", props, label);
   const [direction, arrow] = sort === "name" ? ["ascending", " ▲"] : ["descending", " ▼"];
   const isChosen = order.by === sort;
