@@ -76,3 +76,41 @@ def test_job_with_a_cut_body_cannot_run_again(cluster, queue, open_page):
     page.get_by_text("The history has only the beginning of 9.8 KiB").wait_for()
     assert page.locator("pre.body").inner_text().startswith("xéé")
     assert page.get_by_role("button", name="Run again …").is_disabled()
+
+
+def test_search_says_where_its_matches_are(cluster, queue, open_page):
+    queue.set_policy("hidden", {**HISTORY, "dead_letter": "hidden-dead"})
+    done, dead = queue.put_many("hidden", ["for Ann, done", "for Bob"])
+    queue.reserve("hidden").delete()
+    queue.reserve("hidden").dead_letter("no route")
+    delayed = queue.put("hidden", "for Ann", delay=3_000, headers={"tenant": "17"})
+    queue.put("hidden", "ready")
+    page = open_page(get_origin(cluster, 1), "#/tube/hidden")
+    page.get_by_label("Header").fill(" tenant = 17 ")
+    page.get_by_text("The state “ready” hides jobs that match.").wait_for()
+    press(page, "Show delayed jobs")
+    wait_for_ids(page, [delayed])
+    page.get_by_label("Header").fill("")
+    page.get_by_label("Body contains").fill(" for Ann ")
+    press(page, "all")
+    page.get_by_role("region", name="finished jobs").get_by_text(f"#{done}").wait_for()
+    page.get_by_text("1 unfinished job matches.").wait_for()
+    press(page, "finished")
+    page.get_by_label("Body contains").fill("Bob")
+    page.get_by_text("only the first 4,096 bytes of its body").wait_for()
+    press(page, "Show dead jobs")
+    wait_for_ids(page, [dead])
+
+
+def test_going_back_keeps_the_search_and_its_page(cluster, queue, open_page):
+    ids = queue.put_many("back", ["needle"] * 51)
+    queue.put("back", "hay")
+    page = open_page(get_origin(cluster, 1), "#/tube/back")
+    page.get_by_label("Body contains").fill("needle")
+    page.get_by_text("51 jobs match.").wait_for()
+    press(page, "Next →")
+    page.get_by_role("link", name=f"#{ids[-1]}").click()
+    page.get_by_role("heading", name=f"Job {ids[-1]}").wait_for()
+    page.go_back()
+    wait_for_ids(page, [ids[-1]])
+    assert page.get_by_label("Body contains").input_value() == "needle"

@@ -21,9 +21,9 @@ export const OUTCOME_FIELD = {
 
 // Return a page with the next `limit` matches, newest first. A history can have a million records,
 // so unlike a search for existing jobs, this stops when the page is full.
-export async function loadRecords(name, filter, after, limit, isWanted) {
+export async function loadRecords(name, filter, after, limit, isWanted, maxSteps = Infinity) {
   const page = { jobs: [], after, more: true, steps: 0 };
-  while (page.more && page.jobs.length < limit && isWanted()) {
+  while (page.more && page.jobs.length < limit && page.steps < maxSteps && isWanted()) {
     const step = await get(path("v1", "tubes", name, "search"), {
       outcome: "any",
       ...filter,
@@ -71,9 +71,10 @@ const findTube = (job) => (job.death ? job.death.tube : job.tube);
 
 export function runAgainButton(job) {
   const { id, is_body_cut: isCut } = job;
+  const ask = () => askRunAgain(id);
   const title = isCut ? "The history has only the beginning of this job's body." : null;
   return findTube(job) && isAllowed("put", findTube(job)) && !job.is_damaged &&
-    actionButton("Run again …", `Load job ${id}`, () => askRunAgain(id), { disabled: isCut, title });
+    actionButton("Run again …", `Load job ${id}`, ask, { disabled: isCut, title });
 }
 
 async function askRunAgain(id) {

@@ -1,12 +1,13 @@
 // The jobs of a tube: a page of one of its queues, or the matches of a search.
 
 import { get, path } from "./api.js";
-import { isAllowed, state, update } from "./app.js";
+import { isAllowed, recall, remember, state, update } from "./app.js";
 import { endedTable } from "./ended.js";
 import { OUTCOME_FIELD, loadRecords, recordTable } from "./finished.js";
 import { count, moment, plural, span } from "./format.js";
 import { h } from "./h.js";
 import { matchButtons, queueButtons, queueLength, rowButtons } from "./job_actions.js";
+import { findOtherMatches, otherMatches, searchHints } from "./other_matches.js";
 import {
   REASONS,
   button,
@@ -46,6 +47,7 @@ const TYPING_MS = 300;
 // `jobState`: one of QUEUES or UNFILTERED, "dead", "all" or "finished". `page` or `search` has the
 // jobs. `loading` identifies the load in progress. `deadLetters`: the number of jobs in the dead
 // letter tube that came from this tube, or null if it is unknown. `filter.kind`: a kind of error.
+// `others`: the matches in other states.
 export const newJobList = (name) => ({
   name,
   jobState: "",
@@ -53,6 +55,7 @@ export const newJobList = (name) => ({
   pageStarts: [""],
   page: null,
   search: null,
+  others: null,
   loading: null,
   problem: "",
   deadLetters: 0,
@@ -60,7 +63,14 @@ export const newJobList = (name) => ({
   changes: "",
   checkedAt: 0,
   typingTimer: 0,
+  ...recall("jobs"),
 });
+
+function rememberChoice(list) {
+  const { jobState, filter, pageStarts, deadLetters, hasHistory } = list;
+  const choice = { jobState, filter, pageStarts, deadLetters, hasHistory };
+  if (state.view.jobs === list) remember("jobs", choice);
+}
 
 // -- loading ------------------------------------------------------------------------------------
 
@@ -106,6 +116,7 @@ function chooseState(tube, { deadLetters, hasHistory }) {
 export function reloadJobs(list) {
   list.loading = null;
   if (!list.jobState) return;
+  rememberChoice(list);
   const filter = getFilter(list);
   if (list.jobState === "finished") {
     load(list, loadFinished);
@@ -117,7 +128,6 @@ export function reloadJobs(list) {
   }
   // The previous matches of a short search stay visible until the new ones are complete.
   const search = newSearch(list.name, list.jobState, filter);
-  list.pageStarts = [""];
   if (!list.search || list.search.steps > UPDATE_STEPS) list.search = search;
   runSearch(list, search);
 }
@@ -166,19 +176,32 @@ async function loadFinished(list, isWanted) {
   const after = list.pageStarts.at(-1);
   const page = await loadRecords(list.name, getFilter(list), after, JOBS_SHOWN, isWanted);
   if (isWanted()) showPage(list, page);
+  await loadOthers(list, !page.jobs.length, isWanted);
+}
+
+async function loadOthers(list, isNeeded, isWanted) {
+  const others = isNeeded ? await findOtherMatches(list, getFilter(list), isWanted) : null;
+  if (isWanted()) list.others = others;
 }
 
 function runSearch(list, search) {
   search.isStopped = false;
-  load(list, (_, isWanted) => continueSearch(search, isWanted, () => {
-    if (search.isDone || search.steps > UPDATE_STEPS) list.search = search;
-    update();
-  }));
+  load(list, async (_, isWanted) => {
+    await continueSearch(search, isWanted, () => {
+      if (search.isDone || search.steps > UPDATE_STEPS) list.search = search;
+      update();
+    });
+    if (!isWanted()) return;
+    const pages = Math.ceil(search.jobs.length / JOBS_SHOWN);
+    list.pageStarts = list.pageStarts.slice(0, pages || 1);
+    await loadOthers(list, !pages || list.jobState === "all", isWanted);
+  });
 }
 
 // Discard the jobs, and load others after `delayMs`.
 function restart(list, delayMs = 0) {
-  Object.assign(list, { pageStarts: [""], page: null, search: null, problem: "", loading: {} });
+  Object.assign(list, { pageStarts: [""], page: null, search: null, others: null, problem: "" });
+  list.loading = {};
   clearTimeout(list.typingTimer);
   list.typingTimer = setTimeout(() => reloadJobs(list), delayMs);
   update();
@@ -211,10 +234,16 @@ function getFields(list) {
   return hasDeathFields(list) ? [...fields, ...DEATH_FIELDS] : fields;
 }
 
+// Remove the spaces around a pasted text. A group is matched exactly, because it can have them.
+function trimInput(name, value) {
+  if (typeof value !== "string" || name === "group") return value;
+  return name === "header" ? value.replace(/\s*=\s*/, "=").trim() : value.trim();
+}
+
 // Return the values of the visible fields that are not empty.
 function getFilter(list) {
   const names = ["kind", ...getFields(list).map(({ name }) => name)];
-  const pairs = names.map((name) => [name, list.filter[name]]);
+  const pairs = names.map((name) => [name, trimInput(name, list.filter[name])]);
   return Object.fromEntries(pairs.filter(([, value]) => value));
 }
 
@@ -294,7 +323,14 @@ export function jobList(tube, list) {
     !UNFILTERED.includes(jobState) && filterForm(list, search?.jobs ?? page?.jobs ?? []),
     problem && errorText(`Cannot load the jobs. ${problem}`),
     search ? matches(list) : page ? queuePage(tube, list) : !problem && quiet("Loading …"),
+    otherMatches(list, choose),
+    isWithoutMatch(list) && searchHints(list, getFilter(list)),
   );
+}
+
+function isWithoutMatch({ search, page, others }) {
+  const jobs = search ? search.isDone && search.jobs : page?.jobs;
+  return jobs?.length === 0 && !others?.records?.jobs?.length;
 }
 
 function queuePage(tube, list) {
@@ -316,16 +352,22 @@ function queuePage(tube, list) {
   ];
 }
 
+// Under "all", the finished jobs have their own table.
+const describeMatch = ({ jobState, hasHistory }) => (
+  jobState === "all" && hasHistory ? "unfinished job" : "job"
+);
+
 function matches(list) {
   const { pageStarts, search } = list;
   const start = (pageStarts.length - 1) * JOBS_SHOWN;
   const end = start + JOBS_SHOWN;
   const go = (starts) => {
     list.pageStarts = starts;
+    rememberChoice(list);
     update();
   };
   const isRunning = !search.isDone && list.loading !== null;
-  const empty = search.isDone ? "No job matches." : "No job matches so far.";
+  const empty = `No ${describeMatch(list)} matches${search.isDone ? "" : " so far"}.`;
   return [
     searchStatus(list, isRunning),
     !isRunning && matchButtons(search),
@@ -338,7 +380,8 @@ function matches(list) {
 
 function searchStatus(list, isRunning) {
   const { search } = list;
-  const found = plural(search.matches.length, "job matches", "jobs match");
+  const subject = describeMatch(list);
+  const found = plural(search.matches.length, `${subject} matches`, `${subject}s match`);
   const stop = () => {
     search.isStopped = true;
     list.loading = null;
