@@ -140,6 +140,13 @@ export function isAllowed(right, tube) {
   return grants.length > 0 && !grants.some((grant) => grant.is_denied);
 }
 
+// Return whether the user has this right to any tube, and may use it in this session.
+export function isAllowedSomewhere(right) {
+  const { grants, has_users: hasUsers, is_read_only: isReadOnly } = state.session;
+  const isGranted = grants.some((grant) => grant.right === right && !grant.is_denied);
+  return !isReadOnly && (!hasUsers || isGranted);
+}
+
 export const canOperate = () => state.session?.operates && !state.session.is_read_only;
 
 function matchesPattern(pattern, tube) {

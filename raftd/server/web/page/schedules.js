@@ -1,8 +1,8 @@
 // Scheduled jobs.
 
 import { openDialog } from "./actions.js";
-import { call, get, path } from "./api.js";
-import { isAllowed } from "./app.js";
+import { call, get, path, withParameters } from "./api.js";
+import { isAllowed, isAllowedSomewhere } from "./app.js";
 import { count, exactSpan, moment } from "./format.js";
 import { h } from "./h.js";
 import { newPagedList, pagedList, reloadList, updateList } from "./paged_list.js";
@@ -19,12 +19,14 @@ export function schedulesView() {
     reload: () => reloadList(list),
     render: () => [
       h("h1", {}, "Schedules"),
+      ["put", "manage"].every(isAllowedSomewhere) &&
+        h("p", { key: "add" }, button("Add a schedule …", askAdd)),
       pagedList(list, (rows) => table({
         caption: "Schedules",
         columns: COLUMNS,
         rows,
         key: (entry) => entry.name,
-        empty: `${noneFound("No schedules")} Create one with “raftd schedule add”.`,
+        empty: noneFound("No schedules"),
       })),
       h("p", { key: "refresh" }, button("Refresh", () => reloadList(list))),
     ],
@@ -89,4 +91,49 @@ function actions({ name, schedule: { tube }, is_paused: isPaused }) {
     actionButton(pauseVerb, `${pauseVerb} ${name}`, pause),
     button("Remove …", remove, { class: "dangerous" }),
   );
+}
+
+const FIELDS = [
+  {
+    name: "name",
+    label: "Name",
+    required: true,
+    pattern: "[A-Za-z0-9_.][A-Za-z0-9_.\\-]*",
+    hint: "Letters, digits, dots, hyphens and underscores",
+  },
+  { name: "tube", label: "Tube", required: true },
+  { name: "body", label: "Body", kind: "area", rows: 3 },
+  { name: "cron", label: "Cron expression", hint: "Such as 30 6 * * 1-5, or @daily" },
+  { name: "zone", label: "Time zone of the expression", hint: "Such as Asia/Tokyo. Default: UTC" },
+  { name: "every_s", label: "Interval (seconds)", kind: "number", min: 0.1, step: "any" },
+  { name: "at", label: "Single run (local time)", kind: "datetime-local" },
+];
+
+function askAdd() {
+  openDialog({
+    title: "Add a schedule",
+    verb: "Add schedule",
+    fields: FIELDS,
+    act: async ({ name, tube, body, cron, zone, every_s: every, at }) => {
+      if ([cron, every, at].filter(Boolean).length !== 1) {
+        throw new Error("Enter either a cron expression, an interval, or a single run.");
+      }
+      if (zone && !cron) throw new Error("A time zone requires a cron expression.");
+      const schedule = {
+        tube: tube.trim(),
+        body,
+        cron: cron.trim() || null,
+        zone: zone.trim() || null,
+        every_s: every ? Number(every) : null,
+        at: at ? new Date(at).toISOString() : null,
+      };
+      // With version 0, the request does not replace a schedule.
+      const url = withParameters(path("v1", "schedules", name), { version: 0 });
+      await call("PUT", url, schedule).catch((problem) => {
+        if (problem.name !== "schedule-changed") throw problem;
+        throw new Error(`The schedule ${name} already exists.`);
+      });
+      return `Added ${name}.`;
+    },
+  });
 }
