@@ -696,6 +696,13 @@ def _call_end_worker(node: NodeWithUsers) -> HttpCall:
     return "DELETE", f"/v1/workers/{session.hello.session}", None
 
 
+def _call_revoke_token(node: NodeWithUsers) -> HttpCall:
+    name = secrets.token_hex(8)
+    change = g.AddToken("everything", name, secrets.token_bytes(32))
+    assert node.operator.send_request(w.ChangeAccessRequest(1, [change])).reply == r.AccessChanged()
+    return "DELETE", f"/v1/users/everything/tokens/{name}", None
+
+
 def _call_policy(method: str) -> Callable[[NodeWithUsers], HttpCall]:
     def make(node: NodeWithUsers) -> HttpCall:
         node.client.set_policy(TUBE, {"retain_s": 3600})
@@ -782,6 +789,7 @@ ROUTES: dict[str, tuple[Need, Callable[[NodeWithUsers], HttpCall]]] = {
     "list_ended": (READ, _call_tube("GET", "/ended")),
     "back_up": (OPERATE, _call("GET", "/v1/backup")),
     "list_users": (OPERATE, _call("GET", "/v1/users")),
+    "revoke_token": (OPERATE, _call_revoke_token),
     "list_records": (OPERATE, _call("GET", "/v1/audit")),
     "show_session": (PUBLIC, _call("GET", "/v1/session")),
     "sign_in": (USER, _call("POST", "/v1/session", {})),

@@ -133,6 +133,9 @@ PROBLEMS: dict[str, ProblemKind] = {
     "no-such-worker": ProblemKind(
         404, "The worker does not exist", "Its session has already ended."
     ),
+    "no-such-token": ProblemKind(
+        404, "The token does not exist", "/v1/users lists the tokens of each user."
+    ),
     "no-schedule": ProblemKind(404, "The schedule does not exist", "Create it with PUT."),
     "schedule-changed": ProblemKind(
         409,

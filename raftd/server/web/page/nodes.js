@@ -7,7 +7,7 @@ import { clusterPicture, leaderChanges } from "./cluster.js";
 import { count, latency, plural, shortSpan, size } from "./format.js";
 import { h } from "./h.js";
 import { chartSection, newCharts, updateCharts } from "./series.js";
-import { button, isDisconnected, link, mark, quiet, table } from "./parts.js";
+import { button, command, isDisconnected, link, mark, quiet, table } from "./parts.js";
 
 const CHARTS = [
   ["Commit latency", latency, { commit_p50_s: "p50", commit_p99_s: "p99" }],
@@ -216,7 +216,6 @@ function remove({ node, is_self: isSelf }, { nodes }) {
 }
 
 const SERVE_AUTO = "raftd serve --config FILE --node auto";
-const command = (text) => h("code", { class: "command" }, text);
 
 function replace({ node, host }, summary) {
   const advice = `If node ${node} still has its data, restart it instead. `;

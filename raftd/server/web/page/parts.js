@@ -24,6 +24,7 @@ export const actionButton = (text, description, act, props = {}) => (
   })
 );
 export const quiet = (text) => h("p", { class: "quiet" }, text);
+export const command = (text) => h("code", { class: "command" }, text);
 export const errorText = (text) => h("p", { class: "problem", role: "alert" }, text);
 
 // A colored label.
@@ -305,7 +306,7 @@ export function dialog() {
   };
   const closeText = !act ? "Close" : isBusy && hasSteps ? "Stop" : current.closeText ?? "Cancel";
   const canClose = !isBusy || (hasSteps && !isStopped);
-  const submitProps = { class: isDangerous ? "dangerous" : "main", "aria-disabled": String(isBusy) };
+  const submitProps = { class: isDangerous ? "dangerous" : "main", "aria-disabled": `${isBusy}` };
   return h(
     "dialog",
     {

@@ -1,4 +1,4 @@
-// Users and the audit log. Users can only be changed on the command line.
+// Users and the audit log.
 
 import { get } from "./api.js";
 import { state } from "./app.js";
@@ -6,6 +6,7 @@ import { count, moment, span } from "./format.js";
 import { h } from "./h.js";
 import { newPagedList, pagedList, reloadList, updateList } from "./paged_list.js";
 import { button, facts, table } from "./parts.js";
+import { explainAddUser, userButtons } from "./user_actions.js";
 
 const FRESH_MS = 5000;
 
@@ -31,7 +32,12 @@ export function usersView() {
               h("code", {}, "raftd init"),
               " creates the first user.",
             ),
-        operates && hasUsers && h("section", { key: "users" }, pagedList(users, userTable)),
+        operates && hasUsers && h(
+          "section",
+          { key: "users" },
+          h("p", {}, button("Add a user …", explainAddUser)),
+          pagedList(users, userTable),
+        ),
         operates && h(
           "section",
           { key: "records" },
@@ -93,6 +99,7 @@ function userTable(rows) {
       { label: "Permissions", cell: (user) => describeGrants(user.grants) },
       { label: "Credentials", cell: describeCredentials },
       { label: "Quota", cell: describeQuota },
+      { label: "Actions", cell: userButtons },
     ],
     rows,
     key: (user) => user.name,

@@ -19,6 +19,7 @@ from raftd.common.limits import (
     MAX_GROUP_LENGTH,
     MAX_STEP_NAME_LENGTH,
     MAX_UNIQUE_KEY_LENGTH,
+    MAX_USER_NAME_LENGTH,
     MIN_ENDLESS_PAUSE_MS,
 )
 from raftd.protocol.schema.checkpoint_names import NAMED, UNNAMED
@@ -95,6 +96,8 @@ LongPollTimeout = Annotated[
 ]
 DEFAULT_PRIORITY, DEFAULT_TTR_MS = 65_536, 60_000
 
+_UserName = Annotated[str, Meta(min_length=1, max_length=MAX_USER_NAME_LENGTH)]
+
 #: The types of path parameters.
 PARTS = {
     "tube": TubeName,
@@ -103,6 +106,8 @@ PARTS = {
     "node": NodeId,
     "topic": TubeName,
     "worker": WorkerId,
+    "user": _UserName,
+    "token": _UserName,
 }
 
 

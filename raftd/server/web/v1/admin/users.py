@@ -1,6 +1,6 @@
-"""Endpoints that list users and the audit log (`/v1/users`, `/v1/audit`).
+"""Endpoints that list users and the audit log, and revoke a token (`/v1/users`, `/v1/audit`).
 
-Users can only be changed with `raftd user`, `raftd token` and `raftd grant`.
+Other changes to users require `raftd user`, `raftd token` and `raftd grant`.
 """
 
 from __future__ import annotations
@@ -10,8 +10,11 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from raftd.protocol.schema.users import Grant
+from raftd.protocol.schema.commands import ChangeAccess
+from raftd.protocol.schema.replies import AccessRefused
+from raftd.protocol.schema.users import Change, Grant, RemoveToken, find_operator_methods
 from raftd.protocol.wire import client as w
+from raftd.protocol.wire.validation import find_access_problem
 from raftd.server.jobs.machine import StateMachine
 from raftd.server.listeners.native.reads import (
     MAX_RECORDS_LISTED,
@@ -20,9 +23,17 @@ from raftd.server.listeners.native.reads import (
     count_audit_records,
     users,
 )
+from raftd.server.listeners.runtime.sockets import is_secure
+from raftd.server.web.http.exchange import Exchange
+from raftd.server.web.http.problems import Rejected
 from raftd.server.web.http.routing import RequiredPermission, RoutedRequest, route
 from raftd.server.web.v1 import types as s
 from raftd.server.web.v1.base import QueueApi
+
+_LOCKOUT = (
+    "No operator could log in without this token. First give an operator a token that does not "
+    "expire, with `raftd token create`."
+)
 
 
 class _Page(s.Input):
@@ -96,6 +107,26 @@ class UsersApi(QueueApi):
             return UserList([_user_view(user) for user in found.users], found.has_more)
 
         return await self._read(request, query, lambda machine: len(machine.access.users))
+
+    @route(
+        "DELETE",
+        "/v1/users/{user}/tokens/{token}",
+        RequiredPermission.OPERATE,
+        problems=("no-such-token", "refused", "outcome-unknown"),
+    )
+    async def _revoke_token(self, request: RoutedRequest, user: str, token: str) -> None:
+        """Revoke a user's token by its name. Clients that use it are logged out."""
+        changes: list[Change] = [RemoveToken(user, token)]
+        if find_access_problem(changes):
+            raise Rejected("no-such-token")
+        methods = find_operator_methods(is_secure(request.call.transport))
+        with Exchange(self._node, self._clock, request.call) as exchange:
+            reply = await exchange.submit(ChangeAccess(exchange.number, changes, methods))
+        match reply:
+            case AccessRefused(reason="no-operator"):
+                raise Rejected("refused", _LOCKOUT)
+            case AccessRefused():
+                raise Rejected("no-such-token")
 
     @route("GET", "/v1/audit", RequiredPermission.OPERATE)
     async def _list_records(self, request: RoutedRequest, page: _Before) -> RecordList:
