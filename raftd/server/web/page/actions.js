@@ -4,27 +4,27 @@
 import { mustSignIn, showMessage, state, update } from "./app.js";
 import { explainProblem } from "./invalid_input.js";
 
-// The descriptions of the actions in progress.
+// The ids of the actions in progress.
 const running = new Set();
 
-export const isRunning = (description) => running.has(description);
+export const isRunning = (id) => running.has(id);
 
-// Run `act`, and show the message that it returns. `description` identifies the action, and begins
-// its error message. `showProblem` can display an error elsewhere, and returns whether it did.
-export async function runAction(description, act, showProblem = () => false) {
-  if (running.has(description)) return;
-  running.add(description);
+// Run `act`, and show the message that it returns. `description` begins its error message.
+// `showProblem` can display an error elsewhere, and returns whether it did.
+export async function runAction(description, act, { id = description, showProblem } = {}) {
+  if (running.has(id)) return;
+  running.add(id);
   update();
   try {
     const message = await act();
     if (message) showMessage(message);
   } catch (problem) {
-    if (problem.status === 401 || !showProblem(problem)) {
+    if (problem.status === 401 || !showProblem?.(problem)) {
       problem.message = `${description}: ${problem.message}`;
       showMessage(problem);
     }
   }
-  running.delete(description);
+  running.delete(id);
   if (!mustSignIn()) state.view.reload?.();
   update();
 }
@@ -32,7 +32,7 @@ export async function runAction(description, act, showProblem = () => false) {
 // An action can end between the clicks of a double click, or while Enter is held down. The next
 // event would then reach a button that the user has not seen, such as "Resume" after "Pause".
 export function ignoreRepeat(event) {
-  const isRepeat = event.type === "click" ? event.detail > 1 : event.repeat && event.key === "Enter";
+  const isRepeat = event.detail > 1 || (event.repeat && event.key === "Enter");
   const control = event.target.closest?.("button, .button, dialog input");
   if (isRepeat && control && !control.closest(".pager, .toasts, .field.check")) {
     event.preventDefault();
@@ -80,10 +80,11 @@ export function submitDialog() {
       dialog.isBusy = false;
     }
   };
-  runAction(dialog.title.replace(/\?$/, ""), act, (problem) => {
+  const showProblem = (problem) => {
     dialog.problem = explainProblem(problem, dialog.fields ?? []);
     return state.dialog === dialog; // the user may have gone to another view
-  });
+  };
+  runAction(dialog.title.replace(/\?$/, ""), act, { id: dialog.id, showProblem });
 }
 
 // Return the focus if a dialog has closed. Call this after drawing.

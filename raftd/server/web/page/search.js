@@ -17,8 +17,8 @@ export function bodyStart(job) {
   return bodyExcerpt(task ? { body: task } : job);
 }
 
-// `jobs`: the first matches. `matches`: the fields that actions need, for all matches. `errors`: the
-// number of matches by their last error, for the first errors.
+// `jobs`: the first matches. `matches`: the fields that actions need, for all matches. `errors`:
+// the number of matches by their last error, for the first errors.
 export const newSearch = (name, jobState, filter) => ({
   name,
   jobState,
