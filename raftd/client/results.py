@@ -33,7 +33,8 @@ class Stats(msgspec.Struct, frozen=True):
     `bytes` is the total size of the job bodies, `pause_left` the remaining pause time in
     seconds (`math.inf` until `resume`), and `policy_version` the version of the policy, or 0 if the
     tube has no policy. `ready` excludes the `blocked` jobs, which wait for their groups. `groups`
-    is the number of groups that have jobs.
+    is the number of groups that have jobs. `dead` counts the dead jobs, which the count of their
+    state also includes: `dead_buried` of them are buried.
     """
 
     tube: str
@@ -50,6 +51,8 @@ class Stats(msgspec.Struct, frozen=True):
     policy_version: int
     blocked: int = 0
     groups: int = 0
+    dead: int = 0
+    dead_buried: int = 0
 
 
 class ErrorStats(msgspec.Struct, frozen=True):

@@ -42,6 +42,7 @@ _OPTIONAL_COLUMNS = (
     "version",
     "gateway",
     "buried",
+    "dead",
     "blocked",
     "delayed",
     "reserved",
@@ -91,6 +92,8 @@ class DetailedStatus(w.Status, frozen=True, array_like=True, tag=40):
     stop_intent: w.StopIntent = ""
     revoked_count: int | None = None
     is_lagging: bool = False
+    dead_jobs: int = 0
+    dead_buried_jobs: int = 0
 
     def lacks_revocations(self, others: Iterable[DetailedStatus]) -> bool:
         """Return whether another node refuses more certificates than this node."""
@@ -259,6 +262,9 @@ def _row(address: HostPort, status: DetailedStatus, leader: w.Status | None) -> 
     for node, incarnation, is_open, count in (leader or status).gateways:
         if node == status.node:
             gateway, clients = f"{incarnation}{'' if is_open else ' closed'}", str(count)
+    counts = dict(zip(_JOB_STATES, status.jobs, strict=False))
+    # The two counts come from separate replies.
+    counts["buried"] = max(0, counts["buried"] - status.dead_buried_jobs)
     return {
         "client listener": format_address(*address),
         "node": status.node,
@@ -274,7 +280,8 @@ def _row(address: HostPort, status: DetailedStatus, leader: w.Status | None) -> 
         "memory": _format_memory(status),
         "gateway": gateway,
         "clients": clients,
-        **dict(zip(_JOB_STATES, status.jobs, strict=False)),
+        **counts,
+        "dead": status.dead_jobs,
         "blocked": status.blocked_jobs,
         "version": f"{status.version} ({status.feature_level})",
     }
@@ -414,8 +421,9 @@ def _fit_table(rows: list[dict[str, object]], width: int) -> RenderableType:
         heading: max(len(heading), *(len(str(row[heading])) for row in rows)) + 1
         for heading in rows[0]
     }
-    if not any(row["blocked"] for row in rows):
-        del widths["blocked"]
+    for heading in ("dead", "blocked"):
+        if not any(row[heading] for row in rows):
+            del widths[heading]
     for heading in _OPTIONAL_COLUMNS:
         if sum(widths.values()) > width:
             widths.pop(heading, None)

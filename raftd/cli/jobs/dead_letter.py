@@ -17,6 +17,6 @@ from raftd.cli.support.job_options import error_option, token_option
 def dead_letter(id: int, token: int, error: str, cluster: ClusterClient) -> None:
     """Dead-letter a job reserved with `raftd reserve`, regardless of its remaining attempts.
 
-    The job moves to the dead letter tube, or is buried if the tube's policy does not specify one.
+    The job moves to the dead letter tube, or stays in its tube if the policy specifies none.
     """
     cluster.client.dead_letter(id, token, error)

@@ -293,7 +293,7 @@ def _print_jobs(found: Iterator[JobInfo], max_rows: int) -> bool:
 
 
 def _job_row(job: JobInfo) -> list[str]:
-    state = job.state
+    state = "dead" if job.death and job.state == "buried" else job.state
     if job.cancelled:
         state += ", cancelled"
     elif job.progress is not None:

@@ -25,7 +25,7 @@ _JOBS_PER_KICK = 1_000
 
 @click.command(short_help="Make buried or delayed jobs ready.")
 @click.argument("tube", required=False)
-@click.option("--buried", is_flag=True, help="Kick only buried jobs, to retry them.")
+@click.option("--buried", is_flag=True, help="Kick only buried and dead jobs, to retry them.")
 @click.option("--delayed", is_flag=True, help="Kick only delayed jobs, to run them early.")
 @click.option("--count", "-n", type=click.IntRange(1), default=1, help="Maximum number of jobs.")
 @click.option("--all", "kick_all", is_flag=True, help="Kick all buried jobs, or all delayed jobs.")
@@ -73,7 +73,10 @@ def kick(
             if not state and kind == "buried" and not getattr(cluster.client.stats(tube), kind, 0):
                 break  # no buried job is left, so another kick would affect delayed jobs
     click.echo(kicked)
-    summary = f"kicked {kicked:,} {kind} job{'' if kicked == 1 else 's'}"
+    label: str = kind
+    if kind == "buried" and stats is not None and stats.dead_buried:
+        label = "dead" if stats.dead_buried == stats.buried else "dead or buried"
+    summary = f"kicked {kicked:,} {label} job{'' if kicked == 1 else 's'}"
     if not state and kind == "delayed":
         summary += ", because none was buried: use --buried to kick only buried jobs"
     obstacle = _find_obstacle(cluster.client, tube) if kind == "delayed" and kicked < count else ""

@@ -68,7 +68,7 @@ class _Recorder:
             self.details = self._machine.tracking.find_details(job.id)
             self._was_waiting = job.is_waiting
             summary = (
-                f"in the snapshot: {_describe_state(job)}, "
+                f"in the snapshot: {_describe_state(self._machine, job)}, "
                 f"put at {format_log_time(job.created_ms)}, {len(job.body)} bytes"
             )
             self._add("; ".join([summary, *self._describe_workflow()]))
@@ -87,9 +87,9 @@ class _Recorder:
     def _job_changed(self, kind: JobEventKind, job: Job, client: SessionKey | None) -> None:
         before = self.details
         self.details = details = self._machine.tracking.details.get(job.id) or before
-        parts = [_describe(kind, job, client)]
+        parts = [_describe(self._machine, kind, job, client)]
         if self._was_waiting and kind is JobEventKind.DELAY_EXPIRED:
-            parts = ["wait ended", _describe_state(job), *self._describe_workflow()]
+            parts = ["wait ended", _describe_state(self._machine, job), *self._describe_workflow()]
         elif kind is JobEventKind.EXPIRED and job.due_ms >= WAITING_MS:
             parts = ["removed: it was not closed in time, or its tube expired"]
         self._was_waiting = job.is_waiting
@@ -132,7 +132,7 @@ def _describe_client(key: SessionKey) -> str:
     return f"client {key[1]} of node {key[0]}"
 
 
-def _describe_state(job: Job) -> str:
+def _describe_state(machine: StateMachine, job: Job) -> str:
     if job.state is JobState.RESERVED:
         client = _describe_client(job.activity.holder)
         return f"reserved by {client} until {format_log_time(job.deadline_ms)}, token {job.token}"
@@ -140,13 +140,17 @@ def _describe_state(job: Job) -> str:
         return f"waiting for other jobs in {job.tube.name!r}"
     if job.state is JobState.DELAYED:
         return f"delayed until {format_log_time(job.due_ms)} in {job.tube.name!r}"
+    if job.state is JobState.BURIED and machine.policy_record(job).dead_reason:
+        return f"dead in {job.tube.name!r}"
     return f"{job.state.name.lower()} in {job.tube.name!r}"
 
 
-def _describe(kind: JobEventKind, job: Job, client: SessionKey | None) -> str:
+def _describe(
+    machine: StateMachine, kind: JobEventKind, job: Job, client: SessionKey | None
+) -> str:
     return _DESCRIPTIONS[kind].format(
         by=f" by {_describe_client(client)}" if client is not None else "",
-        state=_describe_state(job),
+        state=_describe_state(machine, job),
         size=len(job.body),
         pri=job.pri,
         ttr=format_exact_seconds(job.ttr_ms / 1000),

@@ -8,7 +8,7 @@ import click
 from msgspec.structs import asdict
 
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
-from raftd.cli.support.job_output import format_numbers, format_pause, tube_fields
+from raftd.cli.support.job_output import describe_tube, format_numbers, format_pause, tube_fields
 from raftd.cli.support.output import json_object, print_fields, print_json
 from raftd.common.errors import CommandRefused
 
@@ -26,14 +26,14 @@ def stats(tube: str | None, as_json: bool, cluster: ClusterClient) -> None:
         tube_stats = cluster.client.stats(tube)
         if tube_stats is None:
             raise CommandRefused(f"tube {tube!r} does not exist")
-        fields = tube_fields(tube_stats) if as_json else asdict(tube_stats)
+        fields = tube_fields(tube_stats) if as_json else describe_tube(tube_stats)
         if not as_json and math.isinf(tube_stats.pause_left):
             fields["pause_left"] = format_pause(tube_stats.pause_left)
     else:
         fields = {"tubes": 0}
         for tube_stats in cluster.client.tubes():
             fields["tubes"] += 1
-            for name, value in asdict(tube_stats).items():
+            for name, value in (asdict if as_json else describe_tube)(tube_stats).items():
                 if name not in ("tube", "pause_left", "policy_version"):
                     fields[name] = fields.get(name, 0) + value
     if as_json:

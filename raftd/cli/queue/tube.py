@@ -11,7 +11,7 @@ import msgspec
 
 from raftd.cli.support.argument_types import version_option
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
-from raftd.cli.support.job_output import format_duration, format_pause, tube_fields
+from raftd.cli.support.job_output import describe_tube, format_duration, format_pause, tube_fields
 from raftd.cli.support.output import JsonFormat, json_rows, print_rows, print_table, progress_bar
 from raftd.client import internal
 from raftd.client.calls.tubes import set_policies
@@ -453,6 +453,9 @@ def tubes(lists_all: bool, form: JsonFormat | None, cluster: ClusterClient) -> N
     If a tube has groups, a further column counts the jobs that their groups block. These jobs do
     not count as ready. The column `oldest` is the wait of the oldest ready or blocked job.
 
+    A dead job does not count as buried. In a dead letter tube, it also counts as ready, because a
+    worker can reserve it.
+
     The table omits the tubes in which frameworks keep results, bindings, remote control commands
     and events. JSON output always includes them.
 
@@ -467,7 +470,7 @@ def tubes(lists_all: bool, form: JsonFormat | None, cluster: ClusterClient) -> N
         print_rows((tube_fields(row) | {"recent": recent.get(row.tube)} for row in found), form)
         return
     blocked = ["blocked"] if any(stats.groups for stats in found) else []
-    counts = ["ready", *blocked, "reserved", "delayed", "buried", "waiting"]
+    counts = ["ready", *blocked, "reserved", "delayed", "buried", "dead", "waiting"]
     headings = ["tube", *counts, "failed", "wait", "run", "oldest", "pause left"]
     rows = (
         _tube_row(stats, counts, recent.get(stats.tube, Figures()), waited_ms.get(stats.tube))
@@ -495,9 +498,10 @@ def _request_figures(
 def _tube_row(
     stats: Stats, counts: list[str], figures: Figures, waited_ms: int | None
 ) -> list[str]:
+    fields = describe_tube(stats)
     return [
         stats.tube,
-        *(f"{getattr(stats, name):,}" for name in counts),
+        *(f"{fields[name]:,}" for name in counts),
         "" if figures.failed_share is None else f"{figures.failed_share:.1%}",
         _format_percentiles(figures.wait_p50_s, figures.wait_p95_s),
         _format_percentiles(figures.run_p50_s, figures.run_p95_s),

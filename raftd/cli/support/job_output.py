@@ -100,11 +100,12 @@ def print_attributes(job: JobInfo) -> None:
         del fields[name]
     if job.death:
         fields |= {
-            "state": f"dead, and {job.state} in this tube",
+            "state": "dead" if job.state == "buried" else f"dead, and {job.state} in this tube",
             "dead_reason": _DEAD_REASONS.get(job.death, job.death),
             "source_tube": job.origin or None,
             "attempts_at_death": job.death_attempts,
             "dead_for": job.dead_for,
+            "buried_for": None,
         }
     fields |= {
         "headers": format_headers(job.headers) or None,
@@ -214,6 +215,13 @@ def format_exact_duration(seconds: float) -> str:
 def format_pause(seconds: float) -> str:
     """Format the remaining time of a tube's pause."""
     return "until resumed" if math.isinf(seconds) else f"{seconds:.0f} s" if seconds else ""
+
+
+def describe_tube(stats: Stats) -> dict[str, Any]:
+    """Return the statistics of a tube for people, to whom a dead job is not also buried."""
+    fields = asdict(stats)
+    fields["buried"] -= fields.pop("dead_buried")
+    return fields
 
 
 def tube_fields(stats: Stats) -> dict[str, Any]:

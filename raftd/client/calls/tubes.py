@@ -135,9 +135,8 @@ def _to_stats(tube: w.TubeInfo) -> Stats:
     )
     # The remaining time of a pause without an end decreases like any other.
     pause_left = inf if tube.pause_left_ms > MIN_ENDLESS_PAUSE_MS else tube.pause_left_ms / 1000
-    return Stats(
-        tube.name, *counts, pause_left, tube.bytes, tube.policy_version, tube.blocked, tube.groups
-    )
+    details = tube.blocked, tube.groups, tube.dead, tube.dead_buried
+    return Stats(tube.name, *counts, pause_left, tube.bytes, tube.policy_version, *details)
 
 
 # -- policies -----------------------------------------------------------------------------------

@@ -150,6 +150,8 @@ def describe_problems(
         stop_intent=context.stop_intent,
         revoked_count=context.certificates.revoked_count if context.certificates else None,
         is_lagging=node.is_lagging,
+        dead_jobs=machine.policies.dead,
+        dead_buried_jobs=machine.policies.dead_buried,
     )
 
 

@@ -134,6 +134,7 @@ class SnapshotFailures(BaseMessage, frozen=True, tag=59):
     disk space, and that deleting jobs would not help. `stop_intent` is that of a recent
     `StopIntentRequest`. `revoked_count` is the size of the node's revocation lists, if it uses TLS.
     `is_lagging` means that the node cannot keep up with the cluster, and serves no clients.
+    `dead_jobs` counts the dead jobs in all states, and `dead_buried_jobs` those that are buried.
     """
 
     count: int
@@ -157,6 +158,8 @@ class SnapshotFailures(BaseMessage, frozen=True, tag=59):
     stop_intent: Annotated[StopIntent, Since(11)] = ""
     revoked_count: Annotated[int | None, Since(11)] = None
     is_lagging: Annotated[bool, Since(11)] = False
+    dead_jobs: Annotated[int, Since(13)] = 0
+    dead_buried_jobs: Annotated[int, Since(13)] = 0
 
 
 class ScrubRequest(BaseRequest, frozen=True, tag=41):

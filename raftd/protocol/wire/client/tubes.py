@@ -32,7 +32,8 @@ class TubeInfo(BaseMessage, frozen=True):
     """State of a tube. Times are in milliseconds.
 
     `bytes` is the total size of the job bodies. `policy_version` is 0 without a policy. `ready`
-    excludes the `blocked` jobs, which their groups withhold.
+    excludes the `blocked` jobs, which their groups withhold. `dead` counts the dead jobs in all
+    states, and `dead_buried` those that `buried` includes.
     """
 
     name: str
@@ -51,6 +52,8 @@ class TubeInfo(BaseMessage, frozen=True):
     policy_version: int = 0
     blocked: int = 0
     groups: int = 0
+    dead: Annotated[int, Since(13)] = 0
+    dead_buried: Annotated[int, Since(13)] = 0
 
 
 class TubesFound(BaseMessage, frozen=True, tag=47):

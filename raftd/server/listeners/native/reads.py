@@ -291,6 +291,8 @@ def _describe_tube(tube: Tube, now_ms: int) -> w.TubeInfo:
         tube.version,
         tube.blocked,
         len(tube.groups.by_name) if tube.groups is not None else 0,
+        tube.dead,
+        tube.dead_buried,
     )
 
 

@@ -77,6 +77,14 @@ def test_json_names_the_items_of_arrays():
     assert not fields.keys() & {"jobs", "gateways"}
 
 
+def test_table_does_not_count_dead_jobs_as_buried():
+    node_status = msgspec.structs.replace(STATUS, jobs=(1, 2, 3, 40))
+    details = SnapshotFailures(0, 0, dead_jobs=35, dead_buried_jobs=30)
+    shown = " ".join(render_table(status._with_failures(node_status, details)).split())
+    assert "delayed buried dead" in shown
+    assert " 1 2 3 10 35 " in shown
+
+
 def connect_to_version(version):
     """Return a connection to a node with this version, in a cluster that has just been created."""
     reply = msgspec.structs.replace(STATUS, version=version, feature_level=0)

@@ -261,6 +261,23 @@ def test_kick_says_which_kind_of_jobs_it_has_kicked(raftd, queue, tube):
     assert "kicked 2 delayed jobs, because none was buried" in raftd(f"kick {tube} --all").stderr
 
 
+def test_dead_job_is_not_also_buried_for_people(raftd, queue, tube):
+    queue.set_policy(tube, {"max_attempts": 1})
+    dead, *_ = queue.put_many(tube, ["a", "b", "c"])
+    first, second, third = queue.reserve_many(tube, count=3)
+    first.dead_letter()
+    second.dead_letter()
+    third.bury()
+    text = words(raftd(f"peek {dead}").stdout)
+    assert ("state dead priority" in text, "buried" in text) == (True, False)
+    assert re.search("buried 1 .* dead 2$", words(raftd(f"stats {tube}").stdout))
+    assert re.search(f"buried dead waiting .* {tube} 0 (0 )+1 2 0", words(raftd("tubes").stdout))
+    assert json.loads(raftd(f"stats {tube} --json").stdout)["buried"] == 3
+    (node,) = json.loads(raftd("status --json").stdout)
+    assert node["status"]["dead_buried_jobs"] >= 2
+    assert raftd(f"kick {tube} --all").stderr == "kicked 3 dead or buried jobs\n"
+
+
 def test_kick_says_why_a_job_does_not_run(raftd, queue, tube):
     parent = queue.open_parent(tube, "a")
     child = queue.put(f"{tube}.children", "b", parent=parent)
@@ -291,7 +308,7 @@ def test_tube_is_paused_until_it_is_resumed(raftd, queue, tube):
     raftd(f"tube pause {tube}")
     assert queue.reserve(tube, timeout=0) is None
     assert "pause left until resumed" in words(raftd(f"stats {tube}").stdout)
-    assert re.search(rf"{tube} 1 0 0 0 0 \S+s until resumed", words(raftd("tubes").stdout))
+    assert re.search(rf"{tube} 1 0 0 0 0 0 \S+s until resumed", words(raftd("tubes").stdout))
     stats = json.loads(raftd(f"stats {tube} --json").stdout)
     assert (stats["is_pause_endless"], stats["pause_left_s"] > 0) == (True, True)
     raftd(f"tube resume {tube}")

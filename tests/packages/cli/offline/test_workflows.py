@@ -28,6 +28,9 @@ OPERATIONS = [
     o.Put("index", [JOB], unique=o.Unique("key", replaces=True), group="bolt"),
     o.Put("albums", [JOB], open_ms=60_000),
     o.Put("resize", [JOB], parent=6),
+    o.Put("mail", [JOB]),
+    o.Reserve(["mail"]),
+    o.DeadLetter([(8, 2)], "no address"),
 ]
 
 
@@ -52,6 +55,7 @@ def directory(tmp_path_factory):
         (3, 0, "ready in 'upload'"),
         (4, 1, "removed: it was not closed in time, or its tube expired"),
         (5, 1, "ready in 'index'; group 'bolt'"),
+        (8, 3, "declared dead; dead in 'mail'"),
     ],
 )
 def test_job_events_show_groups_parents_and_waits(directory, id, event, ending):
