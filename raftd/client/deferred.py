@@ -36,6 +36,7 @@ from raftd.client.calls import workers as worker_calls
 from raftd.client.calls.arguments import Body, Key, milliseconds
 from raftd.client.calls.attempts import RequestWait, TaskAttempt
 from raftd.client.calls.base import Call, Cursor, Page, T
+from raftd.client.calls.erasure import PAUSE_S, ErasureScans
 from raftd.client.calls.put_options import (
     KeyedOptions,
     PutOptions,
@@ -781,6 +782,8 @@ class TwistedClient(TwistedDriver):
     ) -> Deferred[list[JobInfo]]:
         """Return the jobs in a tube that meet all conditions, in id order, reading in batches.
 
+        A pattern such as `shop.*` selects all matching tubes that the user may read.
+
         Case is ignored. `body` and `error` match a substring. A header matches its whole value, or
         any value if it is "". `state` is `ready`, `delayed`, `reserved`, `buried` or `dead`, which
         includes the jobs that died in the tube and were moved. `origin` selects the dead letters
@@ -841,7 +844,9 @@ class TwistedClient(TwistedDriver):
         return found
 
     def errors(self, tube: str) -> Deferred[list[ErrorStats]]:
-        """Return the kinds of errors in a tube in the last week, most recent failures first."""
+        """Return the kinds of errors in a tube in the last week, most recent failures first.
+
+        For a pattern such as `shop.*`, return the first 100 kinds in the matching tubes."""
         return self._call(tube_calls.errors(tube))
 
     def groups(self, tube: str, limit: int = 20) -> Deferred[list[GroupStats]]:
@@ -961,6 +966,30 @@ class TwistedClient(TwistedDriver):
     def clear_step(self, tube: str, state: QueuedState, after: int = 0) -> Deferred[Step]:
         """Process one batch of `clear`, with jobs with ids greater than `after`."""
         return self._call(tube_calls.clear(tube, state, after))
+
+    @as_deferred
+    async def erase(
+        self,
+        tubes: str,
+        *,
+        headers: Mapping[str, str] | None = None,
+        ids: Iterable[int] | None = None,
+        timeout: Duration = 60,
+        dry_run: bool = False,
+    ) -> int:
+        """Remove jobs in every state, with all that they have left behind. Return their number.
+
+        This selects the jobs of a tube or a pattern that have all `headers` and are among `ids`,
+        and their descendants. Running jobs are cancelled first. After it has erased all that it
+        can, it raises TimedOut if such a job still runs after `timeout` seconds, or NotAuthorized
+        if the user lacks `manage` on a tube. With `dry_run`, it only counts."""
+        scans = ErasureScans(tubes, headers, ids, timeout, dry_run)
+        while True:
+            for call in scans.list_calls():
+                await self._call(call)
+            if not scans.must_repeat():
+                return scans.done
+            await self._sleep(PAUSE_S)
 
     def set_schedule(
         self,

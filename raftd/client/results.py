@@ -74,6 +74,7 @@ class ErrorStats(msgspec.Struct, frozen=True):
     job: int
     error: str
     traceback: str
+    tube: str = ""
 
 
 class GroupStats(msgspec.Struct, frozen=True):

@@ -232,6 +232,8 @@ DECLARATION_DIGEST_LENGTH = 16
 MAX_REPLAY_SCAN = 4_000
 MAX_REPLAY_JOBS = 200
 MAX_COUNTED_JOBS = 10_000
+#: Maximum number of jobs or keys that a step of an erasure scans. It changes as many as a replay.
+MAX_ERASURE_SCAN = 1_000
 
 #: Maximum length in characters of the error that selects jobs for a replay.
 MAX_SEARCH_LENGTH = 64

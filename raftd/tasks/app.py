@@ -10,10 +10,11 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterat
 from contextlib import AbstractAsyncContextManager as AsyncManager
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
 from functools import cached_property
+from itertools import islice
 from types import MappingProxyType
 from typing import Any, Generic, Protocol, TypeVar, Unpack, cast, overload
 
-from raftd.client import Client, Duration
+from raftd.client import Client, Duration, JobInfo
 from raftd.tasks.clients import SharedClients
 from raftd.tasks.declarations import (
     Declaration,
@@ -27,7 +28,7 @@ from raftd.tasks.handler import AppContext
 from raftd.tasks.initial_policy import InitialPolicy
 from raftd.tasks.middleware import Middleware
 from raftd.tasks.puts import Batch
-from raftd.tasks.task import AsyncTask, P, R, SyncTask, Task
+from raftd.tasks.task import AsyncTask, Conditions, P, R, SyncTask, Task
 from raftd.work.options import JobFunction, is_async, log
 from raftd.work.startup.application import WorkerApplication
 from raftd.work.startup.lifespans import Lifespan, Lifespans, create_manager
@@ -168,6 +169,24 @@ class App(WorkerApplication, Generic[State]):
         commit. If the last commit follows the block, it puts the jobs.
         """
         return Batch()
+
+    async def search(self, limit: int = 100, **conditions: Unpack[Conditions]) -> list[JobInfo]:
+        """Return up to `limit` jobs of all tasks that meet the conditions of `Client.find`."""
+        client, found = await self._context.clients.find_async(), list[JobInfo]()
+        jobs = client.find(f"{self.name}.*", **conditions)
+        while len(found) < limit and (job := await anext(jobs, None)) is not None:
+            found += filter(self._owns, [job])
+        return found
+
+    def search_sync(self, limit: int = 100, **conditions: Unpack[Conditions]) -> list[JobInfo]:
+        """Do the same as `search`, but block the calling thread."""
+        jobs = self._context.clients.find().find(f"{self.name}.*", **conditions)
+        return list(islice(filter(self._owns, jobs), limit))
+
+    def _owns(self, job: JobInfo) -> bool:
+        """The name of another application can begin with that of this one."""
+        names = (tube.removeprefix(f"{self.name}.") for tube in (job.tube, job.origin))
+        return not self._tasks.keys().isdisjoint(names)
 
     def apply(self) -> None:
         """Store the options and schedules that have changed since the last call. This blocks.

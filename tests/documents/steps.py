@@ -50,7 +50,7 @@ STEPS: dict[str, dict[str, Step]] = {
     "docs/operating/autoscaling.md": {
         "curl --fail": Step(before="start_node", replace={"curl": "! curl"})
     },
-    "docs/operating/erasure.md": {"raftd scrub": Step(before="start_insecure_cluster")},
+    "docs/operating/erasure.md": {"raftd put": Step(before="start_insecure_cluster")},
     "docs/operating/backups.md": {
         "raftd backup": Step(
             before="""start_insecure_cluster; raftd put mail ada bob

@@ -187,6 +187,13 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "up_to": (Absent("the Python client does not offer it either"),) * 2,
         "after": ("clear:after", _STEPS),
     },
+    o.Erase: {
+        "tubes": ("erase:tube", "jobs:tube"),
+        "headers": ("erase:headers", "jobs:headers"),
+        "ids": ("erase:ids", Absent("the command takes them from its search")),
+        "after": ("erase:after", _STEPS),
+        "is_dry_run": ("erase:dry_run", "jobs:dry_run"),
+    },
     o.SetSchedule: {
         "name": ("set_schedule:name", "schedule add:name"),
         "plan": ("set_schedule", "schedule add"),

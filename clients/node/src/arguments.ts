@@ -50,6 +50,12 @@ export function tubeName(name: string): string {
   throw invalid("a tube name", "1 to 200 characters from A-Z a-z 0-9 - + / ; . $ _ ( )", name);
 }
 
+/** A tube name with at most one `*`. */
+export function tubePattern(pattern: string): string {
+  tubeName(typeof pattern === "string" ? pattern.replace("*", "x") : pattern);
+  return pattern;
+}
+
 export function text(name: string, value: string): string {
   if (typeof value === "string") return value;
   throw invalid(name, "a string", value);

@@ -1,4 +1,5 @@
 import { hostname } from "node:os";
+import { setTimeout as sleep } from "node:timers/promises";
 import * as check from "./arguments.js";
 import { noteCall, trackPut } from "./attempt.js";
 import type {
@@ -37,6 +38,9 @@ const DEFAULT_URL = "raftd://127.0.0.1:11301";
 const DEFAULT_TIMEOUT_MS = 10_000;
 const END_SESSION_TIMEOUT = { ms: 2000 };
 const MAX_NAME_LENGTH = 200;
+const ERASURE_PAUSE_MS = 500;
+const NEEDS_MANAGE =
+  "it needs the right manage on the whole pattern, and on the tubes of dead letters and children";
 const OPTIONS = ["name", "timeoutMs", "logger", "tracing", "token", "user", "password", "tls"];
 const SEARCH = ["state", "outcome", "newestFirst", "body", "error", "headers", "group"];
 const OUTCOMES = ["any", "done", "dead", "cancelled", "expired", "removed"];
@@ -103,6 +107,14 @@ export interface HistoryOptions extends FindOptions {
   outcome: Outcome | "any" | undefined;
 }
 
+export interface EraseOptions {
+  /** The jobs must have all these headers. */
+  headers: Readonly<Record<string, string>>;
+  /** The time to wait for running jobs, which are cancelled first. The default is a minute. */
+  timeoutMs?: number | undefined;
+}
+
+type TubePattern = `${string}*${string}`;
 type TubeOf<Tubes> = keyof Tubes & string;
 /** A job from one of several tubes. Testing `job.tube` narrows the type of `job.json`. */
 type JobFrom<Tubes, Tube extends keyof Tubes> = Tube extends unknown
@@ -285,7 +297,9 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
     return await this.#call(protocol.lookUp<Tubes[Tube]>(toUniqueKey(tube, key), true));
   }
 
-  /** Yield the matching jobs of a tube in the order of their IDs, reading them in pages. */
+  /** Yield the matching jobs of a tube or a pattern, in the order of their IDs. */
+  findJobs(tubes: TubePattern, options: HistoryOptions): AsyncGenerator<AnyJobInfo>;
+  findJobs(tubes: TubePattern, options?: FindOptions): AsyncGenerator<JobInfo>;
   findJobs<Tube extends TubeOf<Tubes>>(
     tube: Tube,
     options: HistoryOptions,
@@ -314,7 +328,7 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
     for (const [name, value] of Object.entries({ body, error, group })) check.text(name, value);
     const [origin, parent, errorKind] = ["", 0, ""];
     const search = [
-      ...[check.tubeName(tube), state ?? "", body, error, check.headers(headers), origin, group],
+      ...[check.tubePattern(tube), state ?? "", body, error, check.headers(headers), origin, group],
       ...[parent, errorKind, outcome ?? "", newestFirst],
     ];
     yield* this.#paginate(0, (after) => protocol.find<Tubes[Tube]>(search, after));
@@ -323,6 +337,33 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
   /** Remove a job, or let it stop and clean up. Return false if it does not exist. */
   async cancel(id: number): Promise<boolean> {
     return await this.#call(protocol.cancel(check.jobId(id)));
+  }
+
+  /**
+   * Remove the jobs with these headers, their descendants, and all that they have left behind.
+   * Return their number. If something has to be left, reject with `TimedOut` or `NotAuthorized`.
+   */
+  async erase(tubes: TubeOf<Tubes> | TubePattern, options: EraseOptions): Promise<number> {
+    check.checkOptions(options, ["headers", "timeoutMs"]);
+    const [pattern, headers] = [check.tubePattern(tubes), check.headers(options.headers ?? {})];
+    const timeoutMs = check.integer("timeoutMs", options.timeoutMs ?? 60_000, 0, 2 ** 53 - 1);
+    let [done, isDenied, deadline] = [0, false, 0];
+    for (;;) {
+      let running = 0;
+      for (let after: number | null = 0; after !== null; ) {
+        const step: protocol.Erased = await this.#call(protocol.erase(pattern, headers, after));
+        [done, running, after] = [done + step.done, running + step.running, step.after];
+        isDenied ||= step.isDenied;
+      }
+      const incomplete = `the erasure is incomplete (jobs erased: ${done})`;
+      if (!running && isDenied) throw new NotAuthorized(`${incomplete}: ${NEEDS_MANAGE}`);
+      if (!running) return done;
+      deadline ||= performance.now() + timeoutMs;
+      if (performance.now() >= deadline) {
+        throw new TimedOut(`${incomplete}: ${running} are cancelled, but still run`);
+      }
+      await sleep(ERASURE_PAUSE_MS);
+    }
   }
 
   /** Return the counts of a tube, or undefined if it has no jobs, workers or policy. */

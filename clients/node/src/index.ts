@@ -34,6 +34,7 @@ for (const [value, type] of Object.entries({ ...errors, Bury, DeadLetter, Retry,
 export {
   Client,
   type ClientOptions,
+  type EraseOptions,
   type FindOptions,
   type HistoryOptions,
   type ReadOptions,

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { after, test } from "node:test";
-import { Refused } from "raftd";
+import { Refused, TimedOut } from "raftd";
 import { Cluster, collect } from "./cluster.mjs";
 
 const cluster = await Cluster.start();
@@ -82,4 +82,21 @@ test("a replay returns a dead job to its tube, unless another job has its key", 
     const job = await queue.getJob(free);
     assert.deepEqual([job.tube, job.state, job.failures], [tube, "ready", 0]);
   }
+});
+
+test("a pattern finds and erases a customer's jobs, and waits for those that run", async (t) => {
+  const queue = cluster.connect(t);
+  const headers = { tenant: "17" };
+  const [running, waiting] = [
+    await queue.put("shop.a", { json: 1, headers }),
+    await queue.put("shop.b", { json: 2, headers }),
+  ];
+  const other = await queue.put("shop.b", { json: 3, headers: { tenant: "18" } });
+  assert.deepEqual(await idsOf(queue.findJobs("shop.*", { headers })), [running, waiting]);
+  const end = await new Promise((begun) => queue.work("shop.a", () => new Promise(begun)));
+  await assert.rejects(queue.erase("shop.*", { headers, timeoutMs: 0 }), TimedOut);
+  end("ada@example.com");
+  await queue.erase("shop.*", { headers });
+  assert.deepEqual(await idsOf(queue.findJobs("shop.*")), [other]);
+  await assert.rejects(queue.erase("shop.*", { headers: {} }), Refused);
 });

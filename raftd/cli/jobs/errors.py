@@ -45,8 +45,9 @@ def errors(
 ) -> None:
     """List the kinds of errors with which the jobs in TUBE have failed in the last week.
 
-    The column `recent` counts the last five minutes, and times are in UTC. With KIND, an id from
-    that list, show the last failure of this kind and its traceback.
+    TUBE can be a pattern such as 'shop.*'. The column `recent` counts the last five minutes, and
+    times are in UTC. With KIND, an id from that list, show the last failure of this kind and its
+    traceback.
 
     --replay and --delete print the number of jobs, and include the jobs in the dead letter tube.
     For further conditions, use `raftd jobs --error-kind`.
@@ -68,8 +69,11 @@ def errors(
     elif kind is not None:
         _print_details(found[0])
     elif found:
-        headings = ("kind", "count", "recent", "first", "last", "job", "error")
-        rows = map(_error_row, found)
+        headings: tuple[str, ...] = ("kind", "count", "recent", "first", "last", "job", "error")
+        rows = list(map(_error_row, found))
+        if "*" in tube:
+            headings = ("tube", *headings)
+            rows = [[stats.tube, *row] for stats, row in zip(found, rows, strict=True)]
         print_table(headings, rows, right=("count", "recent", "job"))
     else:
         click.echo(f"no job in tube {tube!r} has failed recently", err=True)
@@ -88,6 +92,7 @@ def _print_details(stats: ErrorStats) -> None:
     tasks = ", ".join(f"{name} ({count:,})" for name, count in stats.tasks.items())
     fields = {
         "kind": stats.title,
+        "tube": stats.tube,
         "place": stats.place,
         "tasks": tasks,
         "count": f"{stats.count:,}, of which {stats.recent:,} in the last five minutes",

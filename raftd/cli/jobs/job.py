@@ -23,6 +23,7 @@ from raftd.cli.support.job_output import (
     format_progress,
     job_fields,
 )
+from raftd.cli.support.job_selection import erase_jobs, is_known
 from raftd.cli.support.output import JsonFormat, json_rows, print_table, progress_bar, stream_rows
 from raftd.common.errors import CommandRefused, ConfigError, RaftdError, describe_linux_requirement
 from raftd.common.limits import MAX_REPLAY_JOBS
@@ -96,7 +97,7 @@ def _read_report(
     return read_report(open_file_system(), find_directory(config, node, data), id)
 
 
-@click.command(short_help="Find jobs, and replay, cancel or delete them.")
+@click.command(short_help="Find jobs, and replay, cancel, delete or erase them.")
 @click.argument("tube")
 @click.option(
     "--state",
@@ -147,6 +148,12 @@ def _read_report(
 @click.option("--cancel", is_flag=True, help="Cancel the matching jobs.")
 @click.option("--delete", is_flag=True, help="Delete the matching jobs that are not reserved.")
 @click.option(
+    "--erase",
+    is_flag=True,
+    help="Remove the matching jobs in every state, with their dead letters, descendants, records, "
+    "results, keys and errors. Running jobs are cancelled first.",
+)
+@click.option(
     "--all", "select_all", is_flag=True, help="Allow --cancel or --delete without a condition."
 )
 @click.option("--dry-run", is_flag=True, help="Print the number of jobs without changing them.")
@@ -160,6 +167,7 @@ def jobs(
     to: str | None,
     cancel: bool,
     delete: bool,
+    erase: bool,
     select_all: bool,
     dry_run: bool,
     form: JsonFormat | None,
@@ -168,21 +176,32 @@ def jobs(
 ) -> None:
     """List the jobs in TUBE that meet all conditions, oldest first. Texts match in any case.
 
-    With --replay, --cancel or --delete, change these jobs instead, and print the count. Exit with
-    status 1 if jobs were skipped. You can interrupt the command and run it again.
+    TUBE can be a pattern such as 'shop.*'. With --replay, --cancel, --delete or --erase, change
+    these jobs instead, and print the count. Exit with status 1 if jobs were skipped, or if TUBE is
+    unknown. You can interrupt the command and run it again.
 
     Example: raftd jobs mail --state dead --error timeout --header tenant=17 --replay
     """
-    if replay + cancel + delete + (form is not None) > 1:
-        raise click.UsageError("--replay, --cancel, --delete and --json cannot be combined")
+    if replay + cancel + delete + erase + (form is not None) > 1:
+        raise click.UsageError(
+            "--replay, --cancel, --delete, --erase and --json cannot be combined"
+        )
     conditions["outcome"] = conditions["outcome"] or ""
     if conditions["outcome"] and (replay or cancel or delete):
-        raise click.UsageError("--outcome lists finished jobs, which cannot be changed")
+        raise click.UsageError(
+            "--outcome lists finished jobs, which cannot be changed, only erased"
+        )
     if to is not None and not replay:
         raise click.UsageError("--to requires --replay")
     has_condition = state or any(conditions[name] for name in conditions.keys() - {"newest_first"})
     if (cancel or delete) and not (has_condition or select_all or dry_run):
         raise click.UsageError("specify a condition, or --all to select every job in the tube")
+    if erase:
+        if not has_condition or limit is not None:
+            raise click.UsageError("--erase needs a condition, and cannot be combined with --limit")
+        count = erase_jobs(cluster.client, tube, state, conditions, dry_run)
+        _print_count(cluster.client, tube, count)
+        return
     actions = {"replay": replay, "cancel": cancel, "delete": delete, "dry_run": dry_run}
     process_jobs(cluster.client, tube, state, conditions, form, limit, to, **actions)
 
@@ -212,10 +231,11 @@ def process_jobs(
         found = (job for job in found if job.state != "reserved")
     selected = islice(found, limit)
     if dry_run:
-        click.echo(sum(1 for _ in selected))
+        _print_count(client, tube, sum(1 for _ in selected))
     elif replay:
         _change(
             selected,
+            partial(_print_count, client, tube),
             partial(client.replay_jobs, to=to or ""),
             "The destination tube is full, other jobs have their unique keys, or they are reserved",
         )
@@ -223,12 +243,13 @@ def process_jobs(
         change = client.cancel_many if cancel else client.delete_many
         _change(
             selected,
+            partial(_print_count, client, tube),
             lambda batch: change([job.id for job in batch]),
             "The jobs have ended" if cancel else "The jobs have ended or are now reserved",
         )
     elif form is not None:
         stream_rows(map(job_fields, selected), form)
-    elif not _print_jobs(found, limit or _TABLE_ROWS):
+    elif not _print_jobs(found, limit or _TABLE_ROWS, "*" in tube):
         click.echo(_explain_no_match(client, tube, state, conditions.get("outcome", "")), err=True)
 
 
@@ -236,6 +257,10 @@ def _explain_no_match(client: Client, tube: str, state: SearchState | None, outc
     from raftd.client import internal
     from raftd.client.calls.rights import read_rights
 
+    if "*" in tube:
+        if not is_known(client, tube):
+            return f"no jobs match: no tube {_describe_name(tube)}"
+        return f"no jobs match{internal.call(client, read_rights()).describe_limit()}"
     if outcome:
         if (current := client.policy(tube)) is not None and current.policy.history:
             hint = "; `--state dead` lists the dead jobs that can still be replayed"
@@ -257,21 +282,35 @@ def _explain_no_match(client: Client, tube: str, state: SearchState | None, outc
     return "no jobs match"
 
 
+def _print_count(client: Client, tube: str, count: int) -> None:
+    """Print the result of an action. Raises CommandRefused if the name must be a mistake."""
+    if not count and not is_known(client, tube):
+        raise CommandRefused(f"no tube, dead letter or record {_describe_name(tube)}")
+    click.echo(count)
+
+
+def _describe_name(tube: str) -> str:
+    return f"matches {tube!r}" if "*" in tube else f"has the name {tube!r}; see `raftd tubes`"
+
+
 def _change(
-    selected: Iterator[JobInfo], change: Callable[[list[JobInfo]], int], skip_reason: str
+    selected: Iterator[JobInfo],
+    report: Callable[[int], None],
+    change: Callable[[list[JobInfo]], int],
+    skip_reason: str,
 ) -> None:
-    """Call `change` with batches of jobs, and print the number of jobs that it has changed."""
+    """Call `change` with batches of jobs, and report the number of jobs that it has changed."""
     count = done = 0
     with progress_bar("jobs") as progress:
         while batch := list(islice(selected, MAX_REPLAY_JOBS)):
             count, done = count + len(batch), done + change(batch)
             progress(count, None)
-    click.echo(done)
+    report(done)
     if done < count:
         raise RaftdError(f"jobs skipped: {count - done}. {skip_reason}")
 
 
-def _print_jobs(found: Iterator[JobInfo], max_rows: int) -> bool:
+def _print_jobs(found: Iterator[JobInfo], max_rows: int, has_tubes: bool) -> bool:
     """Print a table of jobs. Return False if it would be empty."""
     listed = list(islice(found, max_rows))
     if not listed:
@@ -282,10 +321,14 @@ def _print_jobs(found: Iterator[JobInfo], max_rows: int) -> bool:
         headings[1:3] = "outcome", "finished"
         for job, row in zip(listed, rows, strict=True):
             row[1:3] = job.outcome, format_datetime(job.finished_at) if job.finished_at else ""
-    if any(job.group for job in listed):
-        headings.insert(2, "group")
+    if has_tubes:
+        headings.insert(1, "tube")
         for job, row in zip(listed, rows, strict=True):
-            row.insert(2, _excerpt(job.group))
+            row.insert(1, job.origin or job.tube)
+    if any(job.group for job in listed):
+        headings.insert(2 + has_tubes, "group")
+        for job, row in zip(listed, rows, strict=True):
+            row.insert(2 + has_tubes, _excerpt(job.group))
     print_table(headings, rows, right=("id", "age", "failures"))
     if next(found, None) is not None:
         click.echo("more jobs match: use --limit to list them", err=True)

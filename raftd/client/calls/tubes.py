@@ -36,6 +36,7 @@ from raftd.protocol.wire.policy_document import (
     to_policy,
     to_tube_policy,
 )
+from raftd.protocol.wire.validation import INVALID_PATTERN, INVALID_TUBE, is_pattern
 
 Policies = Mapping[str, PolicyDocument | Mapping[str, object] | None]
 KickState = Literal["", "buried", "delayed"]
@@ -106,19 +107,21 @@ def figures(tubes: Iterable[str]) -> list[Call[dict[str, Figures]]]:
 
 
 def errors(tube: str) -> Call[list[ErrorStats]]:
+    if not is_pattern(text("tube", tube)):
+        raise Refused(INVALID_PATTERN if "*" in tube else INVALID_TUBE)
     return Call(
-        partial(w.ErrorsRequest, tube=arguments.tube(tube)),
+        partial(w.ErrorsRequest, tube=str(tube)),
         w.ErrorsFound,
-        lambda reply: list(map(_to_error_stats, reply.errors)),
+        lambda reply: [_to_error_stats(kind, kind.tube or tube) for kind in reply.errors],
     )
 
 
-def _to_error_stats(kind: w.ErrorInfo) -> ErrorStats:
+def _to_error_stats(kind: w.ErrorInfo, tube: str) -> ErrorStats:
     return ErrorStats(
         *(kind.id, kind.title, kind.place, kind.count, kind.recent),
         datetime.fromtimestamp(kind.first_ms / 1000, UTC),
         datetime.fromtimestamp(kind.last_ms / 1000, UTC),
-        *(kind.tasks, kind.job, kind.error, kind.traceback),
+        *(kind.tasks, kind.job, kind.error, kind.traceback, tube),
     )
 
 

@@ -685,6 +685,16 @@ def _replace_jobs(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
         yield len(commands), queue.batch(commands)
 
 
+@_register("erasure that scans all jobs, one request each")
+def _erase(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
+    step, is_done = operations.Erase("*", (("name0", "missing"),)), False
+    while not is_done:
+        yield 1, queue.batch([c.Perform(5, step)])
+        (reply,) = (reply for _, number, reply in queue.replies if number == 5)
+        assert isinstance(reply, r.Erased)
+        step, is_done = operations.Erase(step.tubes, step.headers, after=reply.after), reply.is_done
+
+
 def _register_search(name: str, search: Search, body: bytes = b"", jobs: int = 0) -> None:
     """Measure the pages of a search, after putting `jobs` jobs. Pages are reads, not entries."""
 

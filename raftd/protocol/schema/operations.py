@@ -589,6 +589,22 @@ class Clear(_Operation, frozen=True, tag=22):
     after: int = 0
 
 
+class Erase(_Operation, frozen=True, tag=34):
+    """Perform one step of erasing jobs, their descendants, and all that they have left behind.
+
+    The jobs belong to the pattern `tubes`, have all `headers`, and are among `ids` unless that is
+    empty. A reserved job is only cancelled. `after` is 0, or the cursor from the previous step.
+    """
+
+    since = 13
+
+    tubes: str
+    headers: Headers = ()
+    ids: tuple[int, ...] = ()
+    after: int = 0
+    is_dry_run: bool = False
+
+
 ScheduleOption = Literal["cron", "zone", "catch_up"]
 
 #: Lower levels know neither names such as `@daily`, nor a sixth field for the seconds.
@@ -691,7 +707,7 @@ JobsOperation = (
 ScheduleOperation = SetSchedule | PauseSchedule | RunSchedule
 
 #: Operations on tubes.
-TubeOperation = Kick | Pause | Declare | Undeclare | SetPolicies | Replay | Clear
+TubeOperation = Kick | Pause | Declare | Undeclare | SetPolicies | Replay | Clear | Erase
 
 #: Operations that a connection can submit through `commands.Perform`.
 ConnectionOperation = (

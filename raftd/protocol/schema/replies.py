@@ -356,6 +356,22 @@ class Replayed(_Reply, frozen=True, tag=34):
     is_done: bool
 
 
+class Erased(_Reply, frozen=True, tag=120):
+    """Result of one step of an erasure. Unless `is_done`, the next step has this `after`.
+
+    `done` jobs were erased, and `running` jobs only cancelled. With `is_denied`, the user may not
+    manage all tubes of the pattern, or the tube of a dead letter or a descendant.
+    """
+
+    since = 13
+
+    done: int
+    running: int
+    is_denied: bool
+    after: int
+    is_done: bool
+
+
 class ScheduleSet(_Reply, frozen=True, tag=35):
     """The schedule was changed. `version` is its new version."""
 
@@ -443,6 +459,7 @@ OperationReply = (
     | PoliciesSet
     | PolicyRefused
     | Replayed
+    | Erased
     | ScheduleSet
     | ScheduleRefused
     | NotAuthorized

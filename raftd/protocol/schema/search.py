@@ -6,17 +6,19 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from raftd.protocol.schema.levels import Since
+from raftd.protocol.schema.levels import Since, ValuesSince
 from raftd.protocol.schema.operations import Headers
 
 #: The states that a search can select, or "" for all.
 SearchState = Literal["", "ready", "delayed", "reserved", "buried", "dead", "failed"]
 #: The outcomes that a search of a tube's history can select, or "" to search the existing jobs.
 SearchOutcome = Literal["", "any", "done", "dead", "cancelled", "expired", "removed"]
+#: The name of a tube, or a pattern with one `*`.
+TubePattern = Annotated[str, ValuesSince(13, lambda name: "*" in name)]
 
 
 class Search(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """The jobs in `tube` that meet all conditions that are not empty.
+    """The jobs in `tube`, which can be a pattern, that meet all conditions that are not empty.
 
     Case is ignored. `body` and `error` match a substring. A header matches its whole value, or any
     value if it is empty. The state "dead" selects the dead jobs that are in `tube` or died there.
@@ -33,7 +35,7 @@ class Search(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
 
     since = 8
 
-    tube: str
+    tube: TubePattern
     state: SearchState = ""
     body: str = ""
     error: str = ""

@@ -16,6 +16,9 @@ _PATTERN = rf"[A-Za-z0-9+/;.$_()][A-Za-z0-9+/;.$_()\-]{{0,{MAX_TUBE_NAME_BYTES -
 ENCODED_TUBE_NAME = re.compile(_PATTERN.encode())
 # (?!\n): $ also matches before a newline at the end
 TubeName = Annotated[str, Meta(pattern=rf"^{_PATTERN}$(?!\n)", description=TUBE_NAME)]
+_CHARACTERS = r"[A-Za-z0-9+/;.$_()\-]*"
+#: The regular expression for a tube name with at most one `*`, without its maximum length.
+TUBE_PATTERN = rf"^(?!-|$){_CHARACTERS}(\*{_CHARACTERS})?$(?!\n)"
 
 
 def is_tube_name(name: str) -> bool:

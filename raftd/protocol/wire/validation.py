@@ -115,6 +115,8 @@ def find_problem(value: operations.Operation | _Part) -> str:
         return "max_delay: requires replace"
     if type(value) is operations.Unique and value.is_lasting and _frees_key_early(value):
         return "until: forgotten cannot be combined with replace or unique_for"
+    if type(value) is operations.Erase:
+        return _check_erase(value)
     if type(value) is operations.Signal:
         return _check_signal(value)
     if type(value) is operations.Checkpoint and not value.is_imported:
@@ -133,6 +135,18 @@ def describe_missing_retention(tube: str) -> str:
 
 def _frees_key_early(unique: operations.Unique) -> bool:
     return unique.until_reserved or unique.replaces or unique.for_ms > 0
+
+
+def _check_erase(erase: operations.Erase) -> str:
+    if not all(value for _, value in erase.headers):
+        return "headers: an erasure needs the value of each header"
+    return "" if erase.headers or erase.ids else "headers: an erasure needs headers or ids"
+
+
+def _check_pattern(name: str, pattern: str) -> str:
+    if "*" not in pattern:
+        return _check_tube(name, pattern)
+    return "" if is_pattern(pattern) else f"{name}: {INVALID_PATTERN.partition(' ')[2]}"
 
 
 def _check_signal(signal: operations.Signal) -> str:
@@ -373,7 +387,7 @@ def find_search_problem(request: FindRequest) -> str:
     if search.outcome and (search.state or search.origin or search.parent or search.error_kind):
         return "outcome: cannot be combined with state, origin, parent or error_kind"
     return (
-        _check_tube("tube", search.tube)
+        _check_pattern("tube", search.tube)
         or _CHECKS["origin"]("origin", search.origin)
         or _max_length(MAX_FIND_LENGTH)("body", search.body)
         or _max_length(MAX_FIND_LENGTH)("error", search.error)
@@ -457,6 +471,7 @@ _SPECIAL_CHECKS: dict[tuple[type, str], _Check] = {
     (operations.Reserve, "count"): partial(_check_count, maximum=MAX_JOBS_PER_RESERVE),
     (operations.Kick, "count"): partial(_check_count, maximum=MAX_KICKED_JOBS),
     (operations.Selection, "error"): _max_length(MAX_SEARCH_LENGTH),
+    (operations.Erase, "tubes"): _check_pattern,
     (operations.Unique, "key"): _check_unique_key,
 }
 

@@ -8,7 +8,7 @@ Invariants:
 
 - A backup or a new data directory gets its final name only after it is durable and verified.
 - A job is left out only if no intact copy of its body is found, and never without a warning.
-- A backup contains no job that is not in its state (`node/snapshots/dead_space.py`).
+- A backup contains no job that is not in its state (`raftd/server/node/snapshots/dead_space.py`).
 - Rotation never removes the newest complete backup.
 - A new cluster has a new id, so nodes of the old cluster cannot join it. If the clock is correct,
   its job ids and tokens exceed all that the old cluster has issued.

@@ -35,7 +35,7 @@ from raftd.server.jobs.model.job_events import BulkSessions, JobEventKind
 from raftd.server.jobs.model.tube import Tube
 from raftd.server.jobs.policies import records, unique_keys
 from raftd.server.jobs.state import Queue
-from raftd.server.jobs.tracking import attempts, history
+from raftd.server.jobs.tracking import attempts, history, lineages
 from raftd.server.jobs.tracking.departures import Departure, DoneEnding, Ending
 from raftd.server.jobs.workflows import groups, parents_and_replacements, turns
 
@@ -431,6 +431,8 @@ def _apply_options(queue: Queue, job: Job, put: Put) -> None:
         groups.join(queue, job, put.group)
     if put.parent:
         parents_and_replacements.add_child(queue, job, put.parent)
+        if ancestors := lineages.find_ancestors(queue, put):
+            queue.tracking.ancestors[job.id] = ancestors
     if put.open_ms:
         parents_and_replacements.open_parent(queue, job, put.open_ms)
 

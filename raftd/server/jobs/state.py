@@ -7,7 +7,7 @@ derived from them. Otherwise, a node that has restarted would diverge from its p
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Literal
 
 from raftd.common.limits import MAX_JOB_BYTES, SESSION_TIMEOUT_MS
@@ -82,6 +82,9 @@ class MeasurementListener:
 
     def set_dropped(self, dropped: ResultSet, resource: str) -> None:
         pass
+
+    def jobs_erased(self, selects: Callable[[int, str, bytes], bool]) -> None:
+        """`selects` receives the id, the tube and the lineage of a job."""
 
     def session_ended(self, session: ClientSession) -> None:
         pass

@@ -122,7 +122,7 @@ class Costs(msgspec.Struct, frozen=True):
                 return MAX_SESSION_TUBES * self.tube
             case o.EndWorker():
                 return MAX_WATCHED_TUBES * self.tube
-            case o.Replay() | o.Clear():
+            case o.Replay() | o.Clear() | o.Erase():
                 return MAX_REPLAY_SCAN * self.tube + MAX_REPLAY_JOBS * (self.kick + self.eviction)
             case o.Kick() | c.Kick() | c.KickJob():
                 return self.kick

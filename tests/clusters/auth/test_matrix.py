@@ -463,6 +463,7 @@ OPERATIONS: dict[type, tuple[Need, Callable[[NodeWithUsers], operations.Operatio
         lambda node: operations.Replay(operations.Selection(TUBE, error="no such error"), "delete"),
     ),
     operations.Clear: (MANAGE, lambda node: operations.Clear(TUBE, "buried")),
+    operations.Erase: (MANAGE, lambda node: operations.Erase(TUBE, (("tenant", "nobody"),))),
     operations.ReportAttempt: (
         WORK,
         lambda node: operations.ReportAttempt(TUBE, 1, operations.AttemptReport("done")),
@@ -767,6 +768,7 @@ ROUTES: dict[str, tuple[Need, Callable[[NodeWithUsers], HttpCall]]] = {
         _call_tube("POST", "/replay", {"action": "delete", "error": "no such error"}),
     ),
     "clear": (MANAGE, _call_tube("POST", "/clear", {"state": "buried"})),
+    "erase": (MANAGE, _call_tube("POST", "/erase", {"headers": {"tenant": "nobody"}})),
     "list_schedules": (READ, _call_schedule("GET")),
     "show_schedule": (READ, _call_schedule("GET")),
     "set_schedule": (BOTH, _call_schedule("PUT", "", SCHEDULE)),

@@ -18,6 +18,8 @@ const RESULTS_LEVEL = 13;
 const STOP_LEVEL = 13;
 /** From this level on, there are mailboxes, lasting keys and reads of steps. */
 const WORKFLOWS_LEVEL = 13;
+/** From this level on, there are patterns of tubes, and erasures. */
+const ERASURE_LEVEL = 13;
 export const MAX_CREDIT = 1000;
 export const MAX_JOBS_PER_PUT = 1000;
 export const MAX_JOBS_PER_OPERATION = 400;
@@ -691,10 +693,26 @@ export function lookUp<Data>(
 export type Page<Item, Position> = [items: Item[], after: Position | null];
 
 export function find<Data>(search: Fields, after: number): Request<Page<JobInfo<Data>, number>> {
-  return read([37, search, after], ([, jobs, id, isLast]) => [
+  const request = read<Page<JobInfo<Data>, number>>([37, search, after], ([, jobs, id, isLast]) => [
     jobs.map(toJobInfo),
     isLast ? null : id,
   ]);
+  return search[0].includes("*") ? { ...request, level: ERASURE_LEVEL } : request;
+}
+
+/** One step of an erasure. `running` jobs were only cancelled. */
+export interface Erased {
+  readonly done: number;
+  readonly running: number;
+  readonly isDenied: boolean;
+  readonly after: number | null;
+}
+
+export function erase(tubes: string, headers: Value, after: number): Request<Erased> {
+  const parse = ([, done, running, isDenied, cursor, isLast]: Fields): Erased => {
+    return { done, running, isDenied, after: isLast ? null : cursor };
+  };
+  return { ...operation([34, tubes, headers, [], after], parse), level: ERASURE_LEVEL };
 }
 
 /** The end of a job. The body is its result, and is empty unless the job has returned a value. */

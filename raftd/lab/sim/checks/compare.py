@@ -257,7 +257,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             if machine.policies.finished.find(id, machine.now_ms)
         },
         "result extras": {
-            id: (extras.steps, extras.is_lasting)
+            id: (extras.steps or {}, extras.is_lasting)
             for id, extras in machine.policies.finished.extras.items()
             if machine.policies.finished.find(id, machine.now_ms)
         },
@@ -266,7 +266,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             for id, row in machine.policies.lasting.by_id.items()
         },
         "history": {
-            id: msgspec.msgpack.encode(record)
+            id: msgspec.msgpack.encode(msgspec.structs.astuple(record)[:-1])
             for id, record in machine.policies.history.by_id.items()
         },
         "unique keys": sorted((key, job.id) for key, job in machine.policies.unique.items()),
@@ -479,7 +479,7 @@ def describe_model(model: Model) -> list[Description]:
             if (parent := job[6] or model.default_results.get(id, 0)) or model.now_ms < job[3]
         },
         "result extras": {
-            id: model.result_extras[id]
+            id: model.result_extras[id][:2]
             for id, job in model.finished.items()
             if id in model.result_extras
             and (job[6] or model.default_results.get(id) or model.now_ms < job[3])
@@ -488,7 +488,7 @@ def describe_model(model: Model) -> list[Description]:
             id: (row["tube"], row["key"], row["until"]) for id, row in model.lasting.items()
         },
         "history": {
-            id: msgspec.msgpack.encode(list(row.values())) for id, row in model.history.items()
+            id: msgspec.msgpack.encode(list(row.values())[:-1]) for id, row in model.history.items()
         },
         "unique keys": sorted(
             ((job["tube"], job["unique"]), job["id"])

@@ -310,7 +310,10 @@ def _check_memory_counts(machine: StateMachine, node: int) -> None:
         "idempotency keys": (
             keys.bytes,
             sum(
-                sizes.IDEMPOTENCY_KEY + text_bytes(key) + len(used.fingerprint)
+                sizes.IDEMPOTENCY_KEY
+                + text_bytes(key)
+                + len(used.fingerprint)
+                + sizes.of_lineage(used.lineage)
                 for key, used in keys.used.items()
             ),
         ),

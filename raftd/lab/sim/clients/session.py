@@ -270,6 +270,10 @@ class SimSession:
                 self._send_checkpoint_operation(x, reserved)
             case "mailbox":
                 self._send_mailbox_operations(tube, x, reserved)
+            case "find" if z % 4 == 0:
+                self._erase(
+                    _choose_erasure(tube, y, z // 4, self._jobs[-12::4] + self._parents[-1:])
+                )
             case "find":
                 self._find(tube, y, z)
             case "kick":
@@ -435,6 +439,14 @@ class SimSession:
             self._now_s + _TIMEOUT_S,
             _ignore_result,
         )
+
+    def _erase(self, step: operations.Erase) -> None:
+        def replied(result: object) -> None:
+            if isinstance(result, r.Erased) and not result.is_done:
+                self._erase(msgspec.structs.replace(step, after=result.after))
+
+        if self._is_supported(step):
+            self.core.submit(step, self._now_s, self._now_s + _TIMEOUT_S, replied)
 
     def _change_schedule(self, tube: str, x: int, y: int, z: int) -> None:
         """Send an operation on a schedule, or set the last one again, as a restart does."""
@@ -676,6 +688,13 @@ def _choose_lease_operation(number: int, tube: str) -> operations.Operation:
         operations.Reserve([tube]),
     )
     return choices[number % len(choices)]
+
+
+def _choose_erasure(tube: str, y: int, z: int, ids: list[int]) -> operations.Erase:
+    pattern, headers = (tube, "tube*", "*")[y % 3], (("tenant", "ONE"),)
+    if ids and z % 2:
+        return operations.Erase(pattern, headers * (z % 7 == 0), tuple(ids))
+    return operations.Erase(pattern, headers, is_dry_run=z % 5 == 0)
 
 
 def _choose_worker_ending(machine: StateMachine, x: int, y: int) -> operations.EndWorker:

@@ -69,15 +69,15 @@ def is_dropped(model: Model, tube: str, name: str) -> bool:
     return tombstone is not None and model.now_ms < tombstone["deadline"]
 
 
-def _describe_key(name: str, time_ms: int, fingerprint: bytes, is_protected: bool) -> KeptItem:
+def _describe_key(name: str, time_ms: int, extra_bytes: int, is_protected: bool) -> KeptItem:
     owner = name.split("\n")[0] if "\n" in name else ""
     pool, size = ("protected", 610) if is_protected else ("keys", 510)
-    size += sizes.text_bytes(name) + len(fingerprint)
+    size += sizes.text_bytes(name) + extra_bytes
     return KeptItem(pool, owner, (time_ms, _KEY, name), _KEY, name, size)
 
 
 def can_protect_key(model: Model, name: str, fingerprint: bytes) -> bool:
-    items = [*list_items(model), new := _describe_key(name, 0, fingerprint, True)]
+    items = [*list_items(model), new := _describe_key(name, 0, len(fingerprint), True)]
     held = weigh([item for item in items if item.owner == new.owner], "protected", "memory")
     limit = model.space["limit"]
     return bool(not limit or held <= 4 * (limit // 4 - weigh(items, "protected", "memory")))
@@ -87,7 +87,8 @@ def list_items(model: Model) -> list[KeptItem]:
     """Return all kept data. Below level 10, there are only keys and unpinned results."""
     items = []
     for name, time_ms, fingerprint, _ in model.keys:
-        items.append(_describe_key(name, time_ms, fingerprint, name in model.protected_keys))
+        extra = len(fingerprint) + sizes.lineage_bytes(model.key_lineages[name])
+        items.append(_describe_key(name, time_ms, extra, name in model.protected_keys))
     for id, (_, _, time_ms, _, result, owner, parent) in model.finished.items():
         if not parent and not sizes.is_lasting_result(model, id):
             order, size = (time_ms, _RESULT, id), 570 + len(result) + sizes.extras_bytes(model, id)

@@ -15,6 +15,7 @@ from raftd.lab.sim.model.policies import OUT_OF_MEMORY, TUBE_FULL
 from raftd.lab.sim.model.sizes import (
     Job,
     Model,
+    ancestors_bytes,
     body_bytes,
     count_error_bytes,
     count_failure_bytes,
@@ -25,6 +26,7 @@ from raftd.lab.sim.model.sizes import (
     journal_bytes,
     large_bytes,
     lasting_key_bytes,
+    lineage_bytes,
     link_key_text_bytes,
     link_keys_bytes,
     record_bytes,
@@ -84,6 +86,7 @@ class RequestCost:
                 self.memory += sum(size for size, on in zip(sizes, options, strict=True) if on)
                 self.memory += 100 * put.is_buried
                 self.memory += history.measure_new_draft(model, tube, body, key)
+                self.memory += ancestors_bytes(tracking.find_ancestors(model, put))
                 if put.unique and any(put.unique[5:]):
                     self.memory += lasting_key_bytes(tube, put.unique[0])
         return self
@@ -101,6 +104,7 @@ class RequestCost:
         self.memory -= 110 * bool(find_parent(model, job)) + link_keys_bytes(job["link_keys"])
         self.memory -= 80 * bool(job["depth"]) + journal_bytes(job)
         self.memory -= history.measure_draft(model, job)
+        self.memory -= ancestors_bytes(job["ancestors"])
         self.disk -= large_bytes(job["body"])
         if job["tube"] in self.growth:
             jobs, size = self.growth[job["tube"]]
@@ -277,6 +281,7 @@ def _measure(model: Model) -> int:
         stored += 350 + body_bytes(job["body"]) + 250 * bool(job["group"]) + journal_bytes(job)
         stored += details_bytes(job["headers"], job["time_limit"]) + 50 * bool(job["ttl"])
         stored += traits_bytes(job["traits"]) + history.measure_draft(model, job)
+        stored += traits_bytes(job["traits"]) + ancestors_bytes(job["ancestors"])
         stored += text_bytes(job["unique"]) + 60 * bool(job["unique"] and not job["dead_reason"])
         stored += (
             110 * bool(job["parent"]) + 80 * bool(job["depth"]) + link_keys_bytes(job["link_keys"])
@@ -306,6 +311,7 @@ def _measure(model: Model) -> int:
     stored += sum(610 + 9 * len(parent["children"]) for parent in model.parents.values())
     stored += sum(530 + len(row[4]) for row in model.finished.values() if row[6] and is_old)
     stored += sum(lasting_key_bytes(row["tube"], row["key"]) for row in model.lasting.values())
+    stored += sum(lineage_bytes(row.get("lineage", [])) for row in model.lasting.values())
     for id, row in model.finished.items():
         stored += (570 + len(row[4]) + extras_bytes(model, id)) * is_lasting_result(model, id)
     stored += sum(900 + count_plan_bytes(row["plan"]) for row in model.schedules.values())

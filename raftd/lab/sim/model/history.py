@@ -27,6 +27,7 @@ _DRAFT: dict[str, Any] = {
     **dict.fromkeys(("created", "started", "finished", "until", "failures"), 0),
     **dict.fromkeys(("error", "worker"), ""),
     "checkpoints": [],
+    "ancestors": [],
 }
 
 
@@ -71,6 +72,7 @@ def job_removed(model: Model, job: Job, outcome: str | None) -> None:
         return
     if job["id"] in model.lasting:
         model.lasting[job["id"]]["until"] = find_lasting_until(model, job["id"])
+        model.lasting[job["id"]]["lineage"] = tracking.find_lineage(model, job)
     read = job.get("read signals")
     unread = {} if read is None else dependencies.find_unread(job, read)
     tube = job["tube"]
@@ -100,6 +102,7 @@ def job_removed(model: Model, job: Job, outcome: str | None) -> None:
             ["unread" + name[6:] if name in unread else name, time_ms, run_ms, len(body)]
             for name, (time_ms, run_ms, body) in job["checkpoints"].items()
         ][-_MAX_CHECKPOINTS:],
+        ancestors=job["ancestors"],
     )
 
 
@@ -108,6 +111,7 @@ def measure(record: dict[str, Any]) -> int:
     header_bytes = tracking.count_header_bytes(record["headers"]) + 220 * len(record["headers"])
     key_bytes = 190 * bool(record["unique"])
     size = 620 + len(record["body"]) + sizes.text_bytes(texts) + header_bytes + key_bytes
+    size += sizes.lineage_bytes(record["ancestors"])
     return size + sum(250 + sizes.text_bytes(name) for name, *_ in record["checkpoints"])
 
 
@@ -148,7 +152,7 @@ def take_lasting_key(model: Model, job: Job, is_lasting: bool) -> None:
 
 def restore_lasting_key(model: Model, id: int) -> None:
     if (row := model.lasting.pop(id, None)) and model.now_ms < row["until"]:
-        model.lasting[id] = row | {"until": 0}
+        model.lasting[id] = row | {"until": 0, "lineage": []}
 
 
 def dead_job_expired(model: Model, job: Job) -> None:

@@ -87,7 +87,10 @@ def put_many(model: Model, key: Key, put: PutFields, only_topic: bool = False) -
     if link_keys and reply[0] == _INSERTED_MANY and not reply[3]:
         _delete_records(model, link_keys[0], link_keys[1])
     if name and reply[0] == _INSERTED_MANY:
-        model.remember_key(name, put.fingerprint, list(range(reply[1], reply[1] + reply[2])))
+        own = [(reply[1], put.tube, put.headers)] * bool(put.headers)
+        lineage = tracking.find_ancestors(model, put) + own if is_protected else []
+        ids = list(range(reply[1], reply[1] + reply[2]))
+        model.remember_key(name, put.fingerprint, ids, lineage)
         model.protected_keys = model.protected_keys - {name} | ({name} if is_protected else set())
     return reply
 

@@ -168,6 +168,7 @@ class Model:
         #: Idempotency keys in order of use: key, time, fingerprint and job ids.
         self.keys: list[tuple[str, int, bytes, list[int]]] = []
         self.protected_keys: set[str] = set()
+        self.key_lineages: dict[str, list[Any]] = {}
         #: Node, incarnation and sequence number of all applied batches.
         self.batches: list[tuple[int, int, int]] = []
         self.session_timeout_ms = _SESSION_TIMEOUT_MS
@@ -187,7 +188,7 @@ class Model:
         #: The `tube`, `key`, `retain` and `until` of lasting keys, by job id.
         self.lasting: dict[int, dict[str, Any]] = {}
         #: The kept steps of a result in `finished`, and whether it is never evicted.
-        self.result_extras: dict[int, tuple[dict[str, tuple[int, bytes]], bool]] = {}
+        self.result_extras: dict[int, tuple[dict[str, tuple[int, bytes]], bool, list[Any]]] = {}
         #: Results of finished jobs: tube, failed attempts, time, expiry, result, owner and parent.
         self.finished: dict[int, tuple[str, int, int, int, bytes, str, int]] = {}
         #: The parent, or 0, of each result that only the default has kept. It is not pinned.
@@ -897,8 +898,11 @@ class Model:
         *put, only_topic = fields
         return puts.put_many(self, key, PutFields(*put), only_topic)
 
-    def remember_key(self, name: str, fingerprint: bytes, ids: list[int]) -> None:
+    def remember_key(
+        self, name: str, fingerprint: bytes, ids: list[int], lineage: list[Any]
+    ) -> None:
         """Add an idempotency key, and remove some expired keys."""
+        self.key_lineages[name] = lineage
         keys = [key for key in self.keys if key[0] != name]
         expired = sum(self.now_ms - used >= _KEY_WINDOW_MS for _, used, _, _ in keys)
         self.keys = [
@@ -969,6 +973,7 @@ class Model:
             **policies.new_job(),
             **tracking.new_job(put.headers, put.time_limit_ms),
         }
+        job["ancestors"] = tracking.find_ancestors(self, put)
         self.jobs[id] = job
         self.added += 1
         groups.join(self, job)

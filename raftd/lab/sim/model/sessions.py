@@ -33,6 +33,7 @@ from raftd.lab.sim.model import (
     tracking,
     tube_expiry,
 )
+from raftd.lab.sim.model.auth import erasure
 from raftd.lab.sim.model.auth import required_rights as rights
 from raftd.lab.sim.model.auth import users as access
 from raftd.lab.sim.model.steps import checkpoints, headroom
@@ -44,7 +45,7 @@ CLEAR, DEAD_LETTER, CANCEL_JOBS, START_JOBS, REPORT_PROGRESS = range(22, 27)
 CLOSE_PARENTS, DELETE_AND_PUT, STORE_RECORD, END_WORKER, CHECKPOINT, SIGNAL = 27, 28, 30, 31, 32, 33
 NOT_FOUND, KICKED, ATTACHED, TAKEN_OVER, JOBS, SUBSCRIBED, PUSHED = 10, 13, 21, 22, 23, 24, 25
 UNCHANGED_JOBS, TOO_MANY, FLOWING, ENDED, REQUEST_REPLY, DISMISSED = 26, 27, 28, 29, 30, 71
-SESSION_REQUEST = 22
+SESSION_REQUEST, ERASE = 22, 34
 DAMAGE_ERROR = "the body is damaged on disk, and no connected node has an intact copy"
 
 _MAX_REPLIES = 1_024
@@ -312,6 +313,8 @@ def _count_units(model: Model, operation: list[Any]) -> int:
         return len(args[0]) * int(cost["job"])
     if tag == KICK_JOBS:
         return len(args[0]) * int(cost["kick"])
+    if tag == ERASE:
+        return int(4_000 * cost["tube"] + 200 * (cost["kick"] + cost["eviction"]))
     if tag == KICK:
         return int(cost["kick"])
     return len(args[0]) * int(cost["command"]) if tag in _JOB_OPERATIONS else 0
@@ -910,6 +913,7 @@ _OPERATIONS: dict[int, Any] = {
         model, session["key"], *operation
     ),
     CLEAR: lambda model, session, id, *operation: policies.clear(model, session["key"], *operation),
+    ERASE: lambda model, session, id, *fields: erasure.erase(model, session["key"], *fields),
     SET_POLICIES: lambda model, session, id, changes: model.run_line_command(
         23, session["key"], changes
     ),

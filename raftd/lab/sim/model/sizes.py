@@ -41,6 +41,14 @@ def traits_bytes(traits: bytes) -> int:
     return 120 + len(traits) if traits else 0
 
 
+def lineage_bytes(lineage: list[Any]) -> int:
+    return 50 * bool(lineage) + sum(10 + len(tube) + 8 * len(each) for _, tube, each in lineage)
+
+
+def ancestors_bytes(ancestors: list[Any]) -> int:
+    return 110 * bool(ancestors) + lineage_bytes(ancestors)
+
+
 def details_bytes(headers: Any, time_limit_ms: int) -> int:
     size = 200 + 220 * len(headers) + tracking.count_header_bytes(headers)
     return size if headers or time_limit_ms else 0
@@ -86,11 +94,12 @@ def lasting_key_bytes(tube: str, key: str) -> int:
 
 
 def extras_bytes(model: Model, id: int) -> int:
-    """Return the memory of a result's kept steps."""
+    """Return the memory of a result's kept steps and lineage."""
     if id not in model.result_extras:
         return 0
-    steps = model.result_extras[id][0]
-    return 380 + sum(170 + text_bytes(name) + len(body) for name, (_, body) in steps.items())
+    steps, is_lasting, lineage = model.result_extras[id]
+    size = (380 if steps or is_lasting else 150) + lineage_bytes(lineage)
+    return size + sum(170 + text_bytes(name) + len(body) for name, (_, body) in steps.items())
 
 
 def is_lasting_result(model: Model, id: int) -> bool:

@@ -24,7 +24,7 @@ OUTCOMES = {
 }
 NAMES_LEVEL = 11
 _AUDIT_LEVEL = 12
-CLEANUP_LEVEL = 13
+CLEANUP_LEVEL = _LINEAGE_LEVEL = 13
 _MAX_FAILURES = 5
 _MAX_FAILURE_LENGTH = 200
 _MAX_TRACEBACK = 4_096
@@ -37,6 +37,7 @@ def new_job(headers: Any = (), time_limit_ms: int = 0) -> Job:
     return {
         "headers": [list(header) for header in headers],
         "time_limit": time_limit_ms,
+        "ancestors": [],
         "cancelled": False,
         "cleanup": "",  # "children" while those are being cancelled, and then "due"
         "traceback": "",
@@ -55,6 +56,21 @@ def new_job(headers: Any = (), time_limit_ms: int = 0) -> Job:
 def count_header_bytes(headers: list[list[str]]) -> int:
     text = "".join(name + value for name, value in headers)
     return len(text) * (1 if text.isascii() else 4)
+
+
+def find_ancestors(model: Model, put: Any) -> list[Any]:
+    """Return the (id, tube, headers) of the ancestors of a put's jobs."""
+    if not put.parent or model.level < _LINEAGE_LEVEL:
+        return []
+    if (parent := model.jobs.get(put.parent)) is None:
+        return list(model.jobs.get(put.running_job, {}).get("ancestors", []))
+    own = parent["id"], parent["origin"] or parent["tube"], parent["headers"]
+    return [*parent["ancestors"][:15], own]
+
+
+def find_lineage(model: Model, job: Job) -> list[Any]:
+    own = job["id"], job["origin"] or job["tube"], job["headers"]
+    return [*job["ancestors"], *[own] * bool(job["headers"] and model.level >= _LINEAGE_LEVEL)]
 
 
 # -- attempts -----------------------------------------------------------------------------------
@@ -243,7 +259,7 @@ def find_jobs(model: Model, search: list[Any], after: int, up_to: int) -> list[i
         and error.lower() in model.errors.get(id, "").lower()
         and all(
             any(
-                name == known and value.lower() in ("", text.lower())
+                name.lower() == known.lower() and value.lower() in ("", text.lower())
                 for known, text in job["headers"]
             )
             for name, value in headers

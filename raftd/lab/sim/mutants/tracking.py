@@ -22,7 +22,7 @@ from raftd.server.jobs.policies import failures, job_expiry, records, retries
 from raftd.server.jobs.policies.failures import Cause
 from raftd.server.jobs.sessions import reachability
 from raftd.server.jobs.state import Queue
-from raftd.server.jobs.tracking import attempts, history, search
+from raftd.server.jobs.tracking import attempts, erasure, history, search
 from raftd.server.jobs.tracking.departures import Departure, Endings
 from raftd.server.jobs.tracking.job_details import (
     AttemptState,
@@ -307,3 +307,17 @@ def _replayed_job_keeps_its_expiry(original: Any) -> Any:
 @mutant("dead job never expires", job_expiry, "dead_ttl_expired", focus=_DEAD_JOBS)
 def _dead_job_never_expires(original: Any) -> Any:
     return lambda queue, job: records.set_dead_ttl(queue, job, 0)
+
+
+_ERASURES = Focus({**SESSION_WORK, "session find": 100}, policy="has_history")
+_DESCENDANTS = Focus({"session workflow": 150, "session find": 100})
+
+
+@mutant("erasure leaves records and results", erasure, "_forget", focus=_ERASURES)
+def _erasure_leaves_records(original: Any) -> Any:
+    return lambda queue, id: None
+
+
+@mutant("erasure ignores lineages", erasure.Selector, "selects_source", focus=_DESCENDANTS)
+def _erasure_ignores_lineages(original: Any) -> Any:
+    return lambda selector, lineage: False

@@ -9,6 +9,7 @@ import msgspec
 from raftd.protocol.schema.figures import Figures
 from raftd.protocol.schema.levels import Since
 from raftd.protocol.schema.policy import Policy, TaskDeclaration
+from raftd.protocol.schema.search import TubePattern
 from raftd.protocol.wire.client.base import BaseMessage, BaseRequest
 
 
@@ -145,11 +146,14 @@ class FiguresFound(BaseMessage, frozen=True, tag=67):
 
 
 class ErrorsRequest(BaseRequest, frozen=True, tag=44):
-    """Request the kinds of errors that the node has seen in a tube. The reply is `ErrorsFound`."""
+    """Request the kinds of errors that the node has seen in a tube, or in those of a pattern.
+
+    The reply is `ErrorsFound`.
+    """
 
     since = 9
 
-    tube: str
+    tube: TubePattern
 
 
 class ErrorInfo(BaseMessage, frozen=True):
@@ -174,6 +178,7 @@ class ErrorInfo(BaseMessage, frozen=True):
     error: str
     traceback: str
     deleted: Annotated[int, Since(11)] = 0
+    tube: Annotated[str, Since(13)] = ""
 
 
 class ErrorsFound(BaseMessage, frozen=True, tag=68):

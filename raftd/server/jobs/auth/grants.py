@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Container, Iterable
 
-from raftd.protocol.schema.users import Grant, Right
+from raftd.protocol.schema.users import ALL_TUBES, Grant, Right
 
 
 class Patterns:
@@ -29,6 +29,19 @@ class Patterns:
                 return True
         return False
 
+    def overlaps(self, pattern: str) -> bool:
+        """Return whether a name can match both `pattern` and one of these patterns."""
+        first, star, last = pattern.partition("*")
+        if not star:
+            return self.matches(pattern)
+        ends = [(prefix, "") for prefix in self._prefix_patterns]
+        ends += [(prefix, suffix) for prefix, suffix, _ in self._suffix_patterns]
+        return any(map(Patterns([pattern]).matches, self._exact_names)) or any(
+            (first.startswith(prefix) or prefix.startswith(first))
+            and (last.endswith(suffix) or suffix.endswith(last))
+            for prefix, suffix in ends
+        )
+
 
 class Tubes:
     """The tubes for which a user has a given permission. Reading a tube includes observing it."""
@@ -42,9 +55,21 @@ class Tubes:
         denied = [grant.tubes for grant in own if grant.is_denied]
         self._denied = Patterns(denied) if denied else None
 
+    def overlaps(self, pattern: str) -> bool:
+        """Return whether a grant includes any tube of a pattern."""
+        return self._granted.overlaps(pattern)
+
+    def covers(self, pattern: str) -> bool:
+        """Return whether one grant includes all tubes of a pattern, and none is denied."""
+        is_denied = self._denied is not None and self._denied.overlaps(pattern)
+        return self._granted.matches(pattern) and not is_denied
+
     def __contains__(self, tube: object) -> bool:
         assert isinstance(tube, str)
         is_granted = self._granted.matches(tube) and not (
             self._denied and self._denied.matches(tube)
         )
         return is_granted or tube in self._readable
+
+
+EVERY_TUBE = Tubes([Grant(Right.READ, ALL_TUBES)], Right.READ)

@@ -227,6 +227,12 @@ def require_replay(operation: o.Replay) -> Iterable[Need]:
     return [(Right.MANAGE, operation.which.tube), *([(Right.PUT, target)] if target else [])]
 
 
+def require_erasure(queue: Queue, session: AnySession, erase: o.Erase) -> Refusal | None:
+    """Require manage permission on a tube of the pattern. The erasure checks each tube."""
+    tubes = queue.access.tubes(session.login, Right.MANAGE, queue.now_ms)
+    return None if tubes.overlaps(erase.tubes) else r.NotAuthorized()
+
+
 def require_schedule(
     queue: Queue, session: AnySession, operation: o.ScheduleOperation
 ) -> Refusal | None:

@@ -16,7 +16,7 @@ import msgspec
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema import users as g
 from raftd.protocol.schema.users import ALL_TUBES, Grant, Login, Quota, Record, Right
-from raftd.server.jobs.auth.grants import Tubes
+from raftd.server.jobs.auth.grants import EVERY_TUBE, Tubes
 
 #: Maximum number of users, and of grants and tokens per user.
 MAX_USERS = 10_000
@@ -28,7 +28,6 @@ MAX_AUDIT_RECORDS = 10_000
 #: Maximum number of successful permission checks that a node remembers (about 2 MB).
 MAX_CACHED_RIGHTS = 4_096
 
-_ALL = Tubes([Grant(Right.READ, ALL_TUBES)], Right.READ)
 _NONE = Tubes([], Right.READ)
 
 
@@ -216,7 +215,7 @@ class Access:
         if principal is _INVALID or login is None:
             return _NONE
         if login.how == "node":
-            return _ALL
+            return EVERY_TUBE
         name = principal.name
         found = self._tubes.get((name, right))
         if found is None:

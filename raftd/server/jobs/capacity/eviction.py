@@ -120,7 +120,7 @@ def evict_oldest(queue: Queue, items: Mapping[str, SortedPages[Any]], can_renew:
 def _evict_result(queue: Queue, id: int) -> None:
     """Remove the result of a job, and record the eviction for its readers unless it has expired."""
     if (found := queue.policies.finished.find(id, queue.now_ms)) is not None:
-        queue.tracking.endings.result_evicted(id)
+        queue.tracking.endings.result_lost(id, "result-evicted")
         if found.is_default:
             queue.workflows.result_lost(found.parent, "result-evicted")
     queue.policies.finished.forget(id)

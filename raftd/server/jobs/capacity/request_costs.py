@@ -14,7 +14,7 @@ from raftd.server.jobs.capacity import sizes
 from raftd.server.jobs.containers import lasting_keys
 from raftd.server.jobs.model.job import Job, ResultRecord
 from raftd.server.jobs.state import Queue
-from raftd.server.jobs.tracking import history
+from raftd.server.jobs.tracking import history, lineages
 from raftd.server.jobs.workflows import parents_and_replacements
 
 Rejection = r.JobTooBig | r.OutOfMemory | r.OverQuota | r.TubeFull
@@ -116,6 +116,8 @@ class Cost(Struct, gc=False):
                 self._add_group(queue, tube, put.group)
         if put.parent:
             memory += sizes.PENDING_CHILD + sizes.CHILD
+            if ancestors := lineages.find_ancestors(queue, put):
+                memory += queue.tracking.ancestors.measure(ancestors)[1]
         if put.open_ms:
             memory += sizes.PARENT + sizes.DELAYED
         if put.is_buried:
@@ -160,7 +162,7 @@ class Cost(Struct, gc=False):
         size_bytes, workflows = len(job.body), queue.workflows
         self.memory_bytes -= sizes.JOB + sizes.of_body(size_bytes)
         self.disk_bytes -= size_bytes if size_bytes >= MIN_STORED_BODY_BYTES else 0
-        for table in queue.side_tables.options:
+        for table in (*queue.side_tables.options, queue.tracking.ancestors):
             if (row := table.get(job.id)) is not None:
                 self.memory_bytes -= table.measure(row)[1]
         if (journal := workflows.journals.get(job.id)) is not None:

@@ -94,6 +94,11 @@ RACE = 300
 RACE_WAIT = 90
 CLEANUP = 120
 FAVORED = 250
+#: A lineage without its content, the row in which a child keeps one, and the extras of a result
+#: that has nothing else.
+LINEAGE = 50
+ANCESTORS = 110
+RESULT_LINEAGE = 150
 
 
 def of_body(size_bytes: int) -> int:
@@ -103,6 +108,10 @@ def of_body(size_bytes: int) -> int:
     is kept on disk, so only the fixed size of its location counts.
     """
     return size_bytes if size_bytes < MIN_STORED_BODY_BYTES else LARGE_BODY
+
+
+def of_lineage(lineage: bytes) -> int:
+    return LINEAGE + len(lineage) if lineage else 0
 
 
 def text_bytes(text: str) -> int:

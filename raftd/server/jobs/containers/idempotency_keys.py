@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
+from raftd.protocol.schema.levels import Since
 from raftd.protocol.schema.replies import InsertedMany, KeyReused
 from raftd.server.jobs.capacity import sizes
 from raftd.server.jobs.capacity.kept_data import Kept, Pool
@@ -30,12 +31,14 @@ class KeyUse(NamedTuple):
     """The result of the first put that used an idempotency key.
 
     `jobs` is the number of jobs, whose ids are consecutive from `first`. `time_ms` is in log time.
+    Only a key that an application has chosen has a `lineage`.
     """
 
     time_ms: int
     fingerprint: bytes
     first: int
     jobs: int
+    lineage: Annotated[bytes, Since(13)] = b""
 
 
 class IdempotencyKeys:
@@ -100,6 +103,7 @@ class IdempotencyKeys:
         """Add a key to its pool or remove it, and return its size without the protection."""
         used = self.used[key]
         owner, size_bytes = _describe(key, used.fingerprint)
+        size_bytes += sizes.of_lineage(used.lineage)
         pool, extra_bytes = self._kept.keys, 0
         if key in self.protected:
             pool, extra_bytes = self._kept.protected_keys, sizes.KEY_PROTECTION

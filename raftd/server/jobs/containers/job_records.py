@@ -9,10 +9,11 @@ memory limit, and is never evicted.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Literal
+from typing import Annotated, Literal
 
 from msgspec import Struct
 
+from raftd.protocol.schema.levels import Since
 from raftd.protocol.schema.operations import Headers
 from raftd.protocol.schema.replies import JobOutcome
 from raftd.server.jobs.capacity import sizes
@@ -30,6 +31,7 @@ class JobRecord(Struct, frozen=True, array_like=True, gc=False, forbid_unknown_f
     `body` is the start of a body of `size_bytes`. `failures` counts the failed attempts. `worker`
     has made the last attempt, which began at `started_ms` if it has completed the job.
     `checkpoints` has the name, time, duration and size of the last of them, without their values.
+    `ancestors` is a lineage.
 
     A record without an `outcome` is a *draft* for a job that still exists. It has what may be
     unavailable when the job ends: a large body, which moves to a file, and a unique key, which can
@@ -57,10 +59,11 @@ class JobRecord(Struct, frozen=True, array_like=True, gc=False, forbid_unknown_f
     error: str = ""
     worker: str = ""
     checkpoints: tuple[tuple[str, int, int, int], ...] = ()
+    ancestors: Annotated[bytes, Since(13)] = b""
 
     def measure(self) -> int:
         """Return the memory of the record and its index entries, in bytes."""
-        size_bytes = sizes.JOB_RECORD + len(self.body)
+        size_bytes = sizes.JOB_RECORD + len(self.body) + sizes.of_lineage(self.ancestors)
         size_bytes += sizes.text_bytes(self.unique + self.group + self.error + self.worker)
         if self.unique:
             size_bytes += sizes.JOB_RECORD_KEY

@@ -31,10 +31,11 @@ class LastingKey(Struct, frozen=True, array_like=True, gc=False, forbid_unknown_
     finished_ms: int = 0
     failures: int = 0
     size_bytes: int = 0
+    lineage: bytes = b""
 
 
 def measure(tube: str, key: str) -> int:
-    """Return the memory of a key, which is the same before and after the end of its job."""
+    """Return the memory of a key without its lineage, which needs less than the job has freed."""
     return sizes.LASTING_KEY + len(tube) + sizes.text_bytes(key)
 
 
@@ -68,7 +69,7 @@ class LastingKeys:
         self.keys.add((row.tube, row.key, id))
         if row.until_ms:
             self.expiring.add((row.until_ms, id))
-        self.size_bytes += measure(row.tube, row.key)
+        self.size_bytes += measure(row.tube, row.key) + sizes.of_lineage(row.lineage)
 
     def forget(self, id: int) -> None:
         if (row := self.by_id.get(id)) is None:
@@ -77,7 +78,7 @@ class LastingKeys:
         self.keys.remove((row.tube, row.key, id))
         if row.until_ms:
             self.expiring.remove((row.until_ms, id))
-        self.size_bytes -= measure(row.tube, row.key)
+        self.size_bytes -= measure(row.tube, row.key) + sizes.of_lineage(row.lineage)
 
     def remove_expired(self, now_ms: int) -> bool:
         """Remove the key that expired first. Return whether one has expired."""

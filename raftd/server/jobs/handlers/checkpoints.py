@@ -21,6 +21,7 @@ from raftd.server.jobs.handlers import puts
 from raftd.server.jobs.model.job import Job, JobState
 from raftd.server.jobs.model.session import AnySession
 from raftd.server.jobs.state import Queue
+from raftd.server.jobs.tracking import lineages
 from raftd.server.jobs.workflows import mailboxes, suspensions
 from raftd.server.jobs.workflows.journals import Journal, StoredCheckpoint, measure_checkpoint
 from raftd.server.jobs.workflows.tables import Parent
@@ -104,7 +105,8 @@ def signal(queue: Queue, session: AnySession, operation: o.Signal) -> r.Operatio
         return r.OutOfMemory("keys")
     reply = _add_signal(queue, session, job, operation)
     if key and type(reply) is r.Checkpointed and reply.is_stored:
-        queue.keys.add(key, KeyUse(now_ms, fingerprint, job.id, 1), is_protected=True)
+        used = KeyUse(now_ms, fingerprint, job.id, 1, lineages.of_job(queue, job))
+        queue.keys.add(key, used, is_protected=True)
     return reply
 
 

@@ -28,7 +28,7 @@ from raftd.server.jobs.policies.failures import Cause, Report
 from raftd.server.jobs.policies.retained_results import DEFAULT_RETAIN_MS, FinishedJob, ResultExtras
 from raftd.server.jobs.sessions import runs
 from raftd.server.jobs.state import Queue
-from raftd.server.jobs.tracking import attempts, history
+from raftd.server.jobs.tracking import attempts, history, lineages
 from raftd.server.jobs.tracking.departures import Departure, DoneEnding
 from raftd.server.jobs.workflows import parents_and_replacements, step_values, suspensions
 
@@ -172,7 +172,7 @@ def _store_results(
         )
         if queue.rules.has_budgets:
             extras = None
-            if queue.workflows.journals.count or queue.policies.lasting.size_bytes:
+            if queue.side_tables.totals.size_bytes or queue.policies.lasting.size_bytes:
                 finished, extras = _add_extras(queue, job, finished)
             queue.policies.finished.add(job.id, finished, owner, extras)
             if not is_default:
@@ -186,19 +186,19 @@ def _store_results(
 def _add_extras(
     queue: Queue, job: Job, finished: FinishedJob
 ) -> tuple[FinishedJob, ResultExtras | None]:
-    """Return a result with the job's kept steps, and for as long as the job's key lasts.
+    """Return a result with the job's kept steps and lineage, for as long as the job's key lasts.
 
     Beyond the allowance of running tasks, only the key lasts, and the result can be evicted.
     """
     steps = step_values.find_kept(queue.workflows.journals.get(job.id))
-    key = queue.policies.lasting.by_id.get(job.id)
+    key, lineage = queue.policies.lasting.by_id.get(job.id), lineages.of_job(queue, job)
     if key is not None and not queue.policy_record(job).origin:
         until_ms = unique_keys.find_lasting_until_ms(queue, key)
         finished = finished._replace(until_ms=until_ms, is_default=False)
         cost = Cost(memory_bytes=len(finished.result))
         if admission.admit(queue, None, cost, is_started=True) is None:
-            return finished, ResultExtras(steps, is_lasting=True)
-    return finished, ResultExtras(steps) if steps else None
+            return finished, ResultExtras(steps, True, lineage)
+    return finished, ResultExtras(steps or None, False, lineage) if steps or lineage else None
 
 
 def report_attempt(queue: Queue, session: AnySession, report: o.ReportAttempt) -> r.UnchangedJobs:

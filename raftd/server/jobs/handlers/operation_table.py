@@ -21,6 +21,7 @@ from raftd.server.jobs.auth.permissions import (
     Refusal,
     require,
     require_child,
+    require_erasure,
     require_operator,
     require_policies,
     require_put,
@@ -47,6 +48,7 @@ from raftd.server.jobs.model.job import JobState
 from raftd.server.jobs.model.session import AnySession, ClientSession, ConnectionSession
 from raftd.server.jobs.sessions import clients, connections, subscriptions, workers
 from raftd.server.jobs.state import Queue
+from raftd.server.jobs.tracking import erasure
 
 #: Applies a command or operation. The reply is None if the session waits for a job.
 Transition = Callable[[Queue, Any, Any], r.Reply | None]
@@ -188,6 +190,7 @@ TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
     o.SetPolicies: (tubes.set_policies, require_policies),
     o.Replay: (replay.replay, require_replay),
     o.Clear: (replay.clear, require(Right.MANAGE)),
+    o.Erase: (erasure.erase, require_erasure),
     o.SetSchedule: (schedules.set_schedule, require_schedule),
     o.PauseSchedule: (schedules.pause, require_schedule),
     o.RunSchedule: (schedules.run, require_schedule),

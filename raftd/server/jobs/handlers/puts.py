@@ -33,6 +33,7 @@ from raftd.server.jobs.model.session import AnySession, ConnectionSession
 from raftd.server.jobs.model.tube import Tube
 from raftd.server.jobs.policies import unique_keys
 from raftd.server.jobs.state import Queue
+from raftd.server.jobs.tracking import lineages
 
 _TEMPLATE, _BODY = attrgetter("pri", "delay_ms", "ttr_ms"), attrgetter("body")
 
@@ -65,7 +66,9 @@ def put_jobs(queue: Queue, session: AnySession, put: o.Put | c.PutMany) -> r.Ope
     else:
         reply = _put_with_link_keys(queue, session, put, put.link_keys)
     if key and type(reply) is r.InsertedMany:
-        queue.keys.add(key, KeyUse(now_ms, put.fingerprint, reply.first, reply.count), is_protected)
+        lineage = lineages.of_put(queue, put, reply.first) if is_protected else b""
+        used = KeyUse(now_ms, put.fingerprint, reply.first, reply.count, lineage)
+        queue.keys.add(key, used, is_protected)
         if not queue.rules.enforces_limits:
             old_limits.trim_keys(queue.keys, now_ms)
     return reply

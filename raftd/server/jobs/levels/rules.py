@@ -149,6 +149,8 @@ class Rules(Struct, frozen=True):
     favors_workflows: Annotated[bool, Since(13)]
     #: The draft of a record counts toward the memory limit with its job, and is never evicted.
     counts_drafts: Annotated[bool, Since(13)]
+    #: Children, results and keys remember the headers and ancestors by which an erasure finds them.
+    keeps_lineages: Annotated[bool, Since(13)]
 
 
 @cache

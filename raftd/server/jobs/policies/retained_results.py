@@ -52,15 +52,20 @@ KeptSteps = dict[str, tuple[int, bytes]]
 
 
 class ResultExtras(Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """What only some results have: the values of kept steps, and the exemption from eviction."""
+    """What only some results have: kept steps, the exemption from eviction, and a lineage."""
 
     since = 13
 
-    steps: KeptSteps
+    steps: KeptSteps | None
     is_lasting: bool = False
+    lineage: bytes = b""
 
     def measure(self) -> int:
-        return sizes.RESULT_EXTRAS + sum(
+        size_bytes = sizes.of_lineage(self.lineage)
+        if self.steps is None:
+            return size_bytes + sizes.RESULT_LINEAGE
+        size_bytes += sizes.RESULT_EXTRAS
+        return size_bytes + sum(
             sizes.KEPT_STEP + sizes.text_bytes(name) + len(body)
             for name, (_, body) in self.steps.items()
         )

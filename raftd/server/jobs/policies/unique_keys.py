@@ -10,6 +10,7 @@ from raftd.server.jobs.capacity.sizes import text_bytes
 from raftd.server.jobs.containers.lasting_keys import LastingKey
 from raftd.server.jobs.model.job import Job
 from raftd.server.jobs.state import Queue
+from raftd.server.jobs.tracking import lineages
 from raftd.server.jobs.tracking.departures import DONE_ENDINGS, Ending
 
 
@@ -119,6 +120,7 @@ def job_leaving(queue: Queue, job: Job, ending: Ending) -> None:
         finished_ms=record.died_ms or queue.now_ms,
         failures=record.attempts if record.origin else failures,
         size_bytes=len(job.body),
+        lineage=lineages.of_job(queue, job),
     )
     queue.policies.lasting.add(job.id, ended)
 

@@ -494,6 +494,23 @@ class TraitsPiece(Piece, frozen=True, tag=87):
     rows: list[tuple[int, bytes]]
 
 
+class AncestorsPiece(Piece, frozen=True, tag=120):
+    """The ancestors of children: (job, lineage)."""
+
+    since = 13
+    table = "tracking.ancestors"
+
+    rows: list[tuple[int, bytes]]
+
+
+class ErasuresPiece(Piece, frozen=True, tag=121):
+    """The entry in which the last erasure has ended."""
+
+    since = 13
+
+    index: int
+
+
 class AttemptsPiece(Piece, frozen=True, tag=40):
     """The attempts of reserved jobs: (job, state)."""
 
@@ -797,6 +814,7 @@ SideTablePiece = (
     | CleanupsPiece
     | FavoredPiece
     | TraitsPiece
+    | AncestorsPiece
 )
 CapacityPiece = (
     SpacePiece

@@ -207,6 +207,8 @@ class Loader:
                 machine.tracking.cancelled.update(piece.ids)
             case p.WithoutRoomPiece():
                 machine.tracking.without_room.update(piece.ids)
+            case p.ErasuresPiece():
+                machine.tracking.erased_index = piece.index
             case p.DeparturesPiece():
                 machine.tracking.departures.update(piece.rows)
             case p.EndingsPiece():

@@ -81,8 +81,8 @@ def _dump(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Pi
         yield from map(p.ResultSetsPiece, _batches(result_sets, max_named_items))
     yield from _dump_results(queue, piece_bytes)
     lasting = queue.policies.lasting.by_id
-    keys = ((id, lasting[id]) for id in lasting.sorted_ids())
-    yield from map(p.LastingKeysPiece, _batches(keys, max_named_items))
+    lasting_keys = ((id, lasting[id]) for id in lasting.sorted_ids())
+    yield from map(p.LastingKeysPiece, _batches(lasting_keys, max_named_items))
     yield from _dump_history(queue.policies.history, piece_bytes)
     yield from _dump_endings(queue, max_named_items, omit_locations)
     yield from map(p.CancelledPiece, _batches(sorted(queue.tracking.cancelled), max_named_items))
@@ -135,7 +135,10 @@ def _dump(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Pi
     yield from map(p.KeptTubesPiece, _batches(sorted(queue.kept_by_pause), max_named_items))
     pause_owners = sorted((name, owner) for name, owner in queue.kept_by_pause.items() if owner)
     yield from map(p.OwnersPiece, _batches(pause_owners, max_named_items))
-    yield from map(p.KeysPiece, _batches(queue.keys.used.items(), max_named_items))
+    keys: Iterable[tuple[str, Any]] = (
+        (key, used if used.lineage else used[:-1]) for key, used in queue.keys.used.items()
+    )
+    yield from map(p.KeysPiece, _batches(keys, max_named_items))
     yield from map(p.ProtectedKeysPiece, _batches(queue.keys.protected, max_named_items))
     if queue.is_memory_low:
         yield p.LowMemoryPiece(queue.low_memory)
@@ -143,6 +146,8 @@ def _dump(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Pi
         yield from _dump_capacity(queue, max_named_items)
     if departures := sorted(row for row in queue.tracking.departures.items() if row[1]):
         yield p.DeparturesPiece(departures)
+    if queue.tracking.erased_index:
+        yield p.ErasuresPiece(queue.tracking.erased_index)
     yield p.EndPiece()
 
 

@@ -20,7 +20,12 @@ from raftd.server.jobs.model.job_events import JobEventKind
 
 #: Why the result of a done job is missing.
 ResultLoss = Literal[
-    "not-retained", "result-expired", "result-evicted", "too-large", "unconvertible"
+    "not-retained",
+    "result-expired",
+    "result-evicted",
+    "result-erased",
+    "too-large",
+    "unconvertible",
 ]
 #: The ending of a done job: "empty" if it had no result, and otherwise the cause that applies once
 #: its result cannot be found. Below feature level 13, it is "retained" if a result was stored, and
@@ -108,10 +113,10 @@ class Endings:
             if self.count >= self._max_count and evicts:
                 self._evict()
 
-    def result_evicted(self, id: int) -> None:
+    def result_lost(self, id: int, loss: ResultLoss) -> None:
         shard = self.shards[id % _SHARDS]
         if (found := shard.get(id)) is not None and found[1] == "result-expired":
-            shard[id] = _share(found[0], "result-evicted")
+            shard[id] = _share(found[0], loss)
 
     def load(self, id: int, tube: str, ending: Ending, owner: str) -> None:
         """Add an ending from a snapshot."""

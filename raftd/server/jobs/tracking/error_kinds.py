@@ -54,6 +54,12 @@ def merge_titles(first: str, second: str) -> str:
     return f"{common or first.partition(':')[0] + ':'} …"
 
 
+def reduce_title(title: str) -> str:
+    """Return a title without any part of a message."""
+    name = _CLASS.match(title)
+    return f"{name[0]}: …" if name and name[0] != title else "…"
+
+
 def _mask(text: str) -> str:
     """Replace each word that has a digit, and each email address."""
     return _WORD.sub(lambda word: "<n>" if _VARIABLE.search(word[0]) else word[0], text)

@@ -125,6 +125,7 @@ def job_leaving(
         queue.clients.errors.get(job.id) or "",
         worker,
         _list_checkpoints(journal, read) if journal else (),
+        queue.tracking.ancestors.get(job.id) or b"",
     )
     table.add(job.id, record)
 

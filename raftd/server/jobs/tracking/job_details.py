@@ -84,6 +84,14 @@ class TraitsTable(OptionTable[bytes]):
         return len(row)
 
 
+class AncestorsTable(SideTable[bytes]):
+    """The ancestors of each child, as a lineage (`lineages.py`)."""
+
+    def measure(self, row: bytes) -> tuple[int, int]:
+        size_bytes = sizes.ANCESTORS + sizes.of_lineage(row)
+        return size_bytes, size_bytes
+
+
 class LinkKeysTable(OptionTable[LinkKeys]):
     """The link keys of jobs (`Put.link_keys`), for reporting a result that may never come.
 
@@ -144,6 +152,7 @@ class Tracking:
     def __init__(self, tables: SideTables) -> None:
         self.details = DetailsTable(tables)
         self.traits = TraitsTable(tables)
+        self.ancestors = AncestorsTable(tables, is_paged=True, weight=0)
         self.link_keys = LinkKeysTable(tables)
         #: A reserved job has an entry once it needs any field of `AttemptState`.
         self.attempts: SideTable[AttemptState] = SideTable(
@@ -156,6 +165,8 @@ class Tracking:
         self.endings = Endings()
         #: The number of jobs that have left the queue since feature level 10.
         self.departures = dict.fromkeys(Departure, 0)
+        #: The entry in which the last erasure has ended, or 0.
+        self.erased_index = 0
 
     def find_details(self, id: int) -> JobDetails:
         return self.details.get(id) or NO_DETAILS

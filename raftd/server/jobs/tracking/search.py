@@ -6,13 +6,16 @@ matches during the whole search is therefore found exactly once.
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Callable, Container
 from contextlib import suppress
+from functools import cache
+from heapq import merge
 from typing import NamedTuple
 
 from raftd.common.limits import MAX_SEARCHED_BYTES, MAX_SEARCHED_JOBS
 from raftd.protocol.schema.operations import Headers
 from raftd.protocol.schema.search import Search
+from raftd.server.jobs.auth.grants import Patterns
 from raftd.server.jobs.containers.job_records import JobRecord
 from raftd.server.jobs.model.job import Job, JobState, StoredBody
 from raftd.server.jobs.state import Queue
@@ -21,6 +24,7 @@ from raftd.server.jobs.workflows import parents_and_replacements
 
 #: The size with which the classification of an error counts toward `MAX_SEARCHED_BYTES`.
 _CLASSIFIED_BYTES = 16 << 10
+_JSON_SPACE = b" \t\r\n"
 
 
 class SearchPage(NamedTuple):
@@ -31,6 +35,12 @@ class SearchPage(NamedTuple):
     is_done: bool
 
 
+def select_tubes(pattern: str, readable: Container[str]) -> Callable[[str], bool]:
+    """Return the test whether a tube matches a name or a pattern, and is in `readable`."""
+    matches = Patterns([pattern]).matches
+    return cache(lambda name: name != "" and matches(name) and name in readable)
+
+
 def select_jobs(
     queue: Queue, search: Search, readable: Container[str], after: int, max_jobs: int
 ) -> SearchPage:
@@ -39,8 +49,9 @@ def select_jobs(
     A body on disk counts as a match. The caller must load it, and check it with `body_contains`.
     """
     is_hidden = search.origin != "" and search.origin not in readable
-    tube = queue.tubes.get(search.tube)
-    if is_hidden or (not search.includes_dead_letters and (tube is None or not tube.jobs)):
+    tube, is_searched = queue.tubes.get(search.tube), select_tubes(search.tube, readable)
+    is_empty = "*" not in search.tube and (tube is None or not tube.jobs)
+    if is_hidden or (is_empty and not search.includes_dead_letters):
         return SearchPage([], after, is_done=True)
     if search.is_newest_first:
         ids = queue.jobs.ids_before(after or queue.last_id + 1, MAX_SEARCHED_JOBS)
@@ -50,7 +61,11 @@ def select_jobs(
     searched_bytes = 0
     for id in ids:
         job = queue.jobs[id]
-        if job.tube is not tube and not _has_died_in(queue, job, search, readable):
+        if not is_searched(job.tube.name) and not (
+            search.includes_dead_letters
+            and is_searched(queue.policy_record(job).origin)
+            and job.tube.name in readable
+        ):
             continue
         if _has_state(queue, job, search):
             searched_bytes += len(job.body) if search.body else 0
@@ -71,12 +86,15 @@ class RecordPage(NamedTuple):
 
 
 def select_records(
-    queue: Queue, search: Search, now_ms: int, after: int, max_jobs: int
+    queue: Queue, search: Search, readable: Container[str], now_ms: int, after: int, max_jobs: int
 ) -> RecordPage:
-    """Return up to `max_jobs` of the next matching records in the history of a tube."""
+    """Return up to `max_jobs` of the next matching records from tubes in `readable`."""
     history, searched_bytes = queue.policies.history, 0
     found: list[tuple[int, JobRecord]] = []
-    scan = history.scan(search.tube, after, search.is_newest_first)
+    names = queue.kept.history.holdings if "*" in search.tube else [search.tube]
+    tubes = filter(select_tubes(search.tube, readable), names)
+    scans = (history.scan(tube, after, search.is_newest_first) for tube in tubes)
+    scan = merge(*scans, reverse=search.is_newest_first)
     for count, (after, id) in enumerate(scan, 1):
         record = history.find(id, now_ms)
         if record is not None and search.outcome in ("any", record.outcome):
@@ -101,9 +119,15 @@ def _matches_record(record: JobRecord, search: Search) -> bool:
 def body_contains(body: bytes, text: str) -> bool:
     """Return whether a body contains `text`, ignoring case.
 
-    If the body is not UTF-8, only the case of ASCII letters is ignored.
+    If the body is not UTF-8, only the case of ASCII letters is ignored. So that JSON matches as
+    people see it, its escapes count as characters, and a text with a quote ignores white space.
     """
+    if '"' in text:
+        body = body.translate(None, _JSON_SPACE)
+        text = text.encode().translate(None, _JSON_SPACE).decode()
     if not text.isascii():  # otherwise comparing bytes is enough, and several times faster
+        if body.isascii():
+            return _contains(body.decode("raw_unicode_escape", "ignore"), text)
         with suppress(UnicodeDecodeError):
             return _contains(body.decode(), text)
     return not text or text.encode().lower() in body.lower()
@@ -111,15 +135,6 @@ def body_contains(body: bytes, text: str) -> bool:
 
 def _contains(whole: str, part: str) -> bool:
     return part.casefold() in whole.casefold()
-
-
-def _has_died_in(queue: Queue, job: Job, search: Search, readable: Container[str]) -> bool:
-    """Return whether a search for dead jobs includes `job`, which is in another tube."""
-    return (
-        search.includes_dead_letters
-        and queue.policy_record(job).origin == search.tube
-        and job.tube.name in readable
-    )
 
 
 def _has_state(queue: Queue, job: Job, search: Search) -> bool:
@@ -160,8 +175,8 @@ def _has_texts(queue: Queue, job: Job, search: Search) -> bool:
 
 
 def _has_headers(present: Headers, search: Search) -> bool:
-    headers = dict(present)
+    folded = [(name.casefold(), value.casefold()) for name, value in present if search.headers]
     return all(
-        name in headers and value.casefold() in ("", headers[name].casefold())
+        any(known == name.casefold() and value.casefold() in ("", text) for known, text in folded)
         for name, value in search.headers
     )

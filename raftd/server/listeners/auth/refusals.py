@@ -158,6 +158,8 @@ def _find_needs(permissions: Permissions, command: _Request) -> Iterator[Need]:
                 yield right, tube
     elif isinstance(command, c.Put | c.PutUnique) and command.tube:
         yield Right.PUT, command.tube
+    elif isinstance(command, o.Erase):
+        yield Right.MANAGE, command.tubes
     elif isinstance(command, o.SetSchedule) and command.plan is not None:
         yield from ((Right.MANAGE, command.plan.tube), (Right.PUT, command.plan.tube))
     for right, id in _find_jobs(command):

@@ -58,7 +58,7 @@ def find_step_values(
     total, finished = len(values), machine.policies.finished
     if end.outcome == "done" and finished.find(read.job, now_ms):
         extras = finished.extras.get(read.job)
-        if extras is not None and read.name in extras.steps:
+        if extras is not None and extras.steps and read.name in extras.steps:
             total, last = extras.steps[read.name]
             values = [last]
     gone = total - len(values)

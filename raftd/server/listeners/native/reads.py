@@ -41,6 +41,7 @@ from raftd.server.jobs.policies.unique_keys import read_unique_job
 from raftd.server.jobs.queries import Query
 from raftd.server.jobs.sessions.waits import find_running_since_ms
 from raftd.server.jobs.tracking import attempts
+from raftd.server.jobs.tracking.search import select_tubes
 from raftd.server.jobs.workflows import parents_and_replacements
 from raftd.server.jobs.workflows.turns import find_next
 from raftd.server.listeners.attention.progress import TubeProgress
@@ -68,6 +69,8 @@ from raftd.server.node.state import NodeState
 MAX_TUBES_LISTED = 1_000
 MAX_SCHEDULES_LISTED = 100
 MAX_EVENTS_LISTED = 1_000
+#: The maximum number of kinds of errors in a reply. Each has up to 6 kB.
+MAX_ERRORS_LISTED = 100
 #: The maximum number of users or audit records in a reply.
 MAX_USERS_LISTED = 100
 MAX_RECORDS_LISTED = 1_000
@@ -104,6 +107,8 @@ def make_query(read: w.Read, node: NodeState, get_permissions: PermissionsGetter
 
 def _find_required_tube(read: w.Read) -> str:
     """Return the tube for which the request needs read permission, or ""."""
+    if isinstance(read, w.ErrorsRequest) and "*" in read.tube:
+        return ""
     return read.which.tube if isinstance(read, w.CountRequest) else getattr(read, "tube", "")
 
 
@@ -314,16 +319,20 @@ def _find_errors(view: _View, read: w.ErrorsRequest) -> w.ErrorsFound:
     ahead_ms = view.now_ms - view.permissions.node.wall_clock.wall_ms
     if abs(ahead_ms) <= MAX_CLOCK_SKEW_MS:  # keep the times stable between requests
         ahead_ms = 0
+    kinds = describe_errors(view.node, read.tube, view.permissions.readable, view.now_ms)
     return w.ErrorsFound(
         [
             replace(kind, first_ms=kind.first_ms - ahead_ms, last_ms=kind.last_ms - ahead_ms)
-            for kind in describe_errors(view.node, read.tube, view.now_ms)
+            for kind in kinds
         ]
     )
 
 
-def describe_errors(node: NodeState, tube: str, now_ms: int) -> list[w.ErrorInfo]:
-    """Return the kinds of errors that the node has seen in a tube, in log time."""
+def describe_errors(
+    node: NodeState, pattern: str, readable: Container[str], now_ms: int
+) -> list[w.ErrorInfo]:
+    """Return the kinds of errors that the node has seen in the tubes of a pattern, in log time."""
+    kinds = node.observations.errors.find_in_all(select_tubes(pattern, readable), now_ms)
     return [
         w.ErrorInfo(
             kind.id,
@@ -337,8 +346,9 @@ def describe_errors(node: NodeState, tube: str, now_ms: int) -> list[w.ErrorInfo
             kind.job,
             *kind.read_texts(),
             kind.deleted,
+            kind.tube,
         )
-        for kind in node.observations.errors.find(tube, now_ms)
+        for kind in kinds[:MAX_ERRORS_LISTED]
     ]
 
 

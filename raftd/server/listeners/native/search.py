@@ -27,11 +27,11 @@ def find_jobs(
 
     def query(machine: StateMachine, now_ms: int, *_: int) -> w.JobsFound | NotAuthorized:
         readable = get_permissions().readable
-        if search.tube not in readable:
+        if "*" not in search.tube and search.tube not in readable:
             return NotAuthorized()
         if search.outcome:
             records, after, is_done = select_records(
-                machine, search, now_ms, request.after, max_jobs
+                machine, search, readable, now_ms, request.after, max_jobs
             )
             return w.JobsFound([describe_record(*each, now_ms) for each in records], after, is_done)
         page = select_jobs(machine, search, readable, request.after, max_jobs)

@@ -30,6 +30,7 @@ RESULT_LOSSES: dict[DoneEnding, str] = {
     "not-retained": "the result was not retained, because retain_s of the tube is 0",
     "result-expired": "the result has expired; retain_s of the tube sets how long results are kept",
     "result-evicted": "the result was evicted for lack of space; see `raftd docs limits`",
+    "result-erased": "the result was erased",
     "too-large": "the result was too large; max_job_size also limits results",
     "unconvertible": "the result could not be converted; the worker's log has the reason",
     "retained": "the result is gone: it has expired, or was evicted at the memory limit",

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Callable, Container, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass, field
 from heapq import nlargest
 from operator import attrgetter
@@ -48,6 +48,8 @@ class EndedJob(Struct, array_like=True, gc=False):
     attempts: int
     task: str = ""
     error: str = ""
+    #: By this, an erasure finds the error.
+    lineage: bytes = b""
 
 
 def to_ended(jobs: list[DoneJob]) -> list[EndedJob]:
@@ -57,14 +59,6 @@ def to_ended(jobs: list[DoneJob]) -> list[EndedJob]:
         )
         for id, at_ms, run_ms, attempts, task in jobs
     ]
-
-
-def clear_errors(ended: list[EndedJob], kept_jobs: Container[int]) -> bool:
-    """Clear the errors of the jobs that are not in `kept_jobs`. Return whether there were any."""
-    cleared = [job for job in ended if job.error and job.id not in kept_jobs]
-    for job in cleared:
-        job.error = ""
-    return bool(cleared)
 
 
 def find_task(head: bytes) -> str:

@@ -24,8 +24,10 @@ from raftd.server.jobs.model.session import NO_NODE, ClientSession
 from raftd.server.jobs.model.tube import Tube
 from raftd.server.jobs.sessions.waits import find_running_since_ms
 from raftd.server.jobs.state import MeasurementListener, SkipCause
+from raftd.server.jobs.tracking import lineages
 from raftd.server.jobs.tracking.departures import Departure
 from raftd.server.jobs.tracking.error_kinds import find_last_error
+from raftd.server.node.monitoring.erasures import Erasure
 from raftd.server.node.monitoring.figures import BOUNDS_MS
 from raftd.server.node.monitoring.job_counts import (
     HEAD_BYTES,
@@ -97,6 +99,9 @@ class JobObserver(MeasurementListener):
         self.max_ended_jobs, self.head_bytes = MAX_ENDED_JOBS, HEAD_BYTES
         #: Called with the id of a job and the name of a step that has stored a value.
         self.on_step: Callable[[int, str], None] = super().step_stored
+        #: The erasures that the next sample applies to the tubes, and the entry of the last one.
+        self.erasures: list[Erasure] = []
+        self.erased_index = 0
         self.follow(machine)
 
     def step_stored(self, id: int, name: str) -> None:
@@ -112,6 +117,16 @@ class JobObserver(MeasurementListener):
         self._ready_times: OrderedDict[int, int] = OrderedDict()
         #: The token and the duration of the last attempt that ended without success.
         self._last_run: tuple[int, int | None] = (0, None)
+        if machine.tracking.erased_index > self.erased_index:
+            self._add_erasure(Erasure(machine.tracking.erased_index, machine.now_ms))
+
+    def jobs_erased(self, selects: Callable[[int, str, bytes], bool]) -> None:
+        self._add_erasure(Erasure(self._machine.applied_index, self._machine.now_ms, selects))
+
+    def _add_erasure(self, erasure: Erasure) -> None:
+        self.erased_index = max(self.erased_index, erasure.entry)
+        self.erasures.append(erasure)
+        self.errors.erase(erasure)
 
     def find_ready_ms(self, job: Job) -> int:
         """Return the log time since which a job is ready, or an earlier time if that is unknown."""
@@ -229,10 +244,11 @@ class JobObserver(MeasurementListener):
         first_ms = self.first_attempts.pop(id, machine.now_ms - (report.run_ms or 0))
         error = report.error[:MAX_FAILED_ATTEMPT_LENGTH]
         fields = machine.now_ms, report.run_ms, report.attempts, report.task
+        lineage = lineages.of_job(machine, job) if error and (job := machine.jobs.get(id)) else b""
         if outcome == "done":
             self._append(changes.done, (id, *fields))
         else:
-            self._append(changes.ended, EndedJob(id, outcome, *fields, error))
+            self._append(changes.ended, EndedJob(id, outcome, *fields, error, lineage))
         if outcome == "cancelled":
             return
         if report.run_ms is not None:
@@ -243,7 +259,7 @@ class JobObserver(MeasurementListener):
         if outcome == "failed" or error:  # a task that polls requests retries without an error
             changes.failed += 1
             texts = report.task, report.error, report.traceback
-            self.errors.add(tube, id, *texts, machine.now_ms, is_deleted=True)
+            self.errors.add(tube, id, *texts, machine.now_ms, is_deleted=True, lineage=lineage)
         retry = machine.jobs.get(report.retry)
         if retry is not None and retry.tube.name == tube:
             self.retries[retry.id] = report.attempts, error.encode()[:MAX_FAILED_ATTEMPT_LENGTH]
@@ -276,8 +292,8 @@ class JobObserver(MeasurementListener):
             self._note_first_attempt(job.id, machine.now_ms - (run_ms or 0))
         if run_ms is not None:
             changes.runs.append(bisect_left(BOUNDS_MS, run_ms))
-        task = _read_task(job)
-        self.errors.add(job.tube.name, job.id, task, error, traceback, machine.now_ms)
+        texts, lineage = (_read_task(job), error, traceback), lineages.of_job(machine, job)
+        self.errors.add(job.tube.name, job.id, *texts, machine.now_ms, lineage=lineage)
 
     def _job_ended(self, job: Job, outcome: Outcome, changes: TubeChanges) -> None:
         token, run_ms = self._last_run
@@ -288,6 +304,7 @@ class JobObserver(MeasurementListener):
             *(earlier + job.activity.reserves - job.activity.releases, _read_task(job)),
             error=find_last_error(self._machine, job)[0][:MAX_FAILED_ATTEMPT_LENGTH],
         )
+        ended.lineage = lineages.of_job(self._machine, job) if ended.error else b""
         self._append(changes.ended, ended)
 
     def _append(self, jobs: list[_Record], job: _Record) -> None:

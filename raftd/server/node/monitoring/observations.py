@@ -18,13 +18,13 @@ from msgspec.structs import replace
 from raftd.common.histogram import Histogram
 from raftd.protocol.schema.figures import Figures
 from raftd.server.jobs.machine import StateMachine
+from raftd.server.node.monitoring.erasures import Erasure, erase_errors
 from raftd.server.node.monitoring.figures import JobTally, SeriesPoint, combine, count_buckets
 from raftd.server.node.monitoring.job_counts import (
     HEAD_BYTES,
     MAX_ENDED_JOBS,
     EndedJob,
     TubeChanges,
-    clear_errors,
     sum_changes,
     to_ended,
 )
@@ -100,6 +100,7 @@ class SavedNode(Struct, array_like=True, tag=1):
     periods: list[tuple[int, int]]
     series: list[SavedSeries]
     losses: dict[str, Losses] = {}
+    erased_index: int = 0
 
 
 class SavedErrors(Struct, array_like=True, tag=2):
@@ -137,6 +138,8 @@ class Observations:
         self.series = [Series(*span) for span in SPANS]
         #: The number of the last sample, or 0.
         self.samples = 0
+        #: The entry up to which all erasures are applied.
+        self.erased_index = 0
         #: Values of the last sample by field.
         self.newest: dict[str, float] = {}
         self.errors = events.observer.errors
@@ -176,6 +179,7 @@ class Observations:
         sample = sample if sample > self.samples + 2 else self.samples + 1
         yield from self._observer.outcomes.select_tubes(self._machine().now_ms)
         self._unsampled = self._observer.outcomes.update(self._machine().now_ms)
+        erasures = self._observer.erasures.copy()
         changes, values = list(self._unsampled.values()), []
         for name in RATES:
             if len(changes) > MAX_DETAILED_TUBES:
@@ -184,6 +188,10 @@ class Observations:
         del changes  # so that each tube's changes are freed in its own slice
         values += self._measure()
         yield from self._sample_tubes(sample)
+        if erasures:
+            yield from self._erase(erasures)
+            del self._observer.erasures[: len(erasures)]
+            self.erased_index = max(self.erased_index, erasures[-1].entry)
         for series in self.series:
             series.skip(sample - self.samples - 1 if self._periods else 0)
             series.add(values)
@@ -246,6 +254,17 @@ class Observations:
         self._insert(PackedTube(name, sample, *counts, reserved_ms, series.pack(), finished_ms))
         self._recent.pop(name, None)
 
+    def _erase(self, erasures: list[Erasure]) -> Iterator[None]:
+        """Apply erasures to the sampled jobs and the retries."""
+        for count, tube in enumerate(list(self._tubes.values()), 1):
+            (series := tube.unpack()).erase_errors(tube.name, erasures)
+            self._tube_bytes -= tube.size_bytes
+            self._insert(replace(tube, data=series.pack()))
+            if count % TUBES_PER_SLICE == 0:
+                yield
+        for id in [id for id in self.retries if id not in self._machine().jobs]:
+            del self.retries[id]
+
     def _insert(self, tube: PackedTube) -> None:
         self._tubes[tube.name] = tube
         self._tube_bytes += tube.size_bytes
@@ -269,18 +288,11 @@ class Observations:
 
         No sample may be in progress.
         """
-        jobs = self._machine().jobs
-        self.errors.keep_only(jobs)
-        for id in [id for id in self.retries if id not in jobs]:
-            del self.retries[id]
-        for changes in self._observer.outcomes.pending.values():
-            clear_errors(changes.ended, jobs)
-        for count, old in enumerate(list(self._tubes.values()), 1):
-            if (series := old.unpack()).clear_errors(self._machine().jobs):
-                new = self._tubes[old.name] = replace(old, data=series.pack())
-                self._tube_bytes += new.size_bytes - old.size_bytes
-            if count % TUBES_PER_SLICE == 0:
-                yield
+        erasure = Erasure(0, self._machine().now_ms, lambda id, *_: id not in self._machine().jobs)
+        self.errors.erase(erasure)
+        for name, changes in self._observer.outcomes.pending.items():
+            erase_errors(changes.ended, name, [erasure])
+        yield from self._erase([erasure])
 
     # -- saving and loading -------------------------------------------------------------------
 
@@ -293,7 +305,7 @@ class Observations:
     def save(self) -> Iterator[SavedPart]:
         """Yield the observations in small parts. Encode each part before the next sample."""
         saved = [series.save() for series in self.series]
-        yield SavedNode(self.samples, self._periods, saved, self.losses.tubes)
+        yield SavedNode(self.samples, self._periods, saved, self.losses.tubes, self.erased_index)
         yield SavedRetries(dict(self.retries), dict(self.first_attempts))
         kinds = list(self.errors.kinds.values())
         for start in range(0, len(kinds), _ITEMS_PER_PART):
@@ -308,10 +320,15 @@ class Observations:
             case SavedNode():
                 self.samples, self._periods = part.samples, part.periods
                 self.losses.load(part.losses)
+                self.erased_index, observer = part.erased_index, self._observer
+                observer.erased_index = max(observer.erased_index, part.erased_index)
+                observer.erasures = [e for e in observer.erasures if e.entry > part.erased_index]
                 for series, saved in zip(self.series, part.series, strict=True):
                     series.load(saved)
             case SavedErrors():
                 self.errors.load(part.kinds)
+                for erasure in self._observer.erasures:
+                    self.errors.erase(erasure)
             case SavedRetries():
                 self.retries.update(part.retries)
                 self.first_attempts.update(part.first_attempts)
@@ -405,6 +422,7 @@ class Observations:
             if (changes := unsampled.get(tube)) is not None:
                 done, ended = done + to_ended(changes.done), ended + changes.ended
         jobs = done[-MAX_ENDED_JOBS:] + ended[-MAX_ENDED_JOBS:]
+        erase_errors(jobs, tube, self._observer.erasures)
         return sorted(jobs, key=attrgetter("at_ms"))[::-1]
 
     def tube_series(self, tube: str, span: Span) -> TubeSeries:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Container
+from collections.abc import Callable, Iterable
 
 from msgspec import Struct
 
 from raftd.common.limits import MAX_ERROR_LENGTH, MAX_TRACEBACK_LENGTH
-from raftd.server.jobs.tracking.error_kinds import classify, merge_titles
+from raftd.server.jobs.tracking.error_kinds import classify, merge_titles, reduce_title
+from raftd.server.node.monitoring.erasures import Erasure
 
 #: The maximum number of kinds in a tube, and in all tubes (up to 12 MB). The kind whose last
 #: failure is the oldest is removed.
@@ -28,6 +29,7 @@ class ErrorKind(Struct, array_like=True, gc=False):
     `tasks` and `minutes` count them by task name and by recent minute. `job`, `error` and
     `traceback` belong to the last failure. The texts are in UTF-8, which bounds their memory.
     `deleted` counts the failures whose job a framework has deleted, so that it cannot be replayed.
+    By `lineage`, an erasure finds the last failure.
     """
 
     tube: str
@@ -43,6 +45,7 @@ class ErrorKind(Struct, array_like=True, gc=False):
     error: bytes = b""
     traceback: bytes = b""
     deleted: int = 0
+    lineage: bytes = b""
 
     def count_recent(self, now_ms: int) -> int:
         before = now_ms // _MINUTE_MS - RECENT_MINUTES
@@ -78,6 +81,7 @@ class RecentErrors:
         traceback: str,
         now_ms: int,
         is_deleted: bool = False,
+        lineage: bytes = b"",
     ) -> None:
         """Count a failure."""
         if now_ms <= self._loaded_ms:
@@ -91,7 +95,7 @@ class RecentErrors:
         kind.deleted += is_deleted
         kind.title = merge_titles(kind.title, title)
         kind.last_ms, kind.place, kind.job = now_ms, place, job
-        kind.error = error.encode()[:MAX_ERROR_LENGTH]
+        kind.error, kind.lineage = error.encode()[:MAX_ERROR_LENGTH], lineage
         kind.traceback = traceback.encode()[-MAX_TRACEBACK_LENGTH:]
         if task and (task in kind.tasks or len(kind.tasks) < MAX_TASKS):
             kind.tasks[task] = kind.tasks.get(task, 0) + 1
@@ -100,10 +104,14 @@ class RecentErrors:
         if len(minutes) > RECENT_MINUTES:
             del minutes[min(minutes)]
 
-    def keep_only(self, jobs: Container[int]) -> None:
-        """Remove the kinds whose texts do not belong to one of these jobs."""
-        for kind in [kind for kind in self.kinds.values() if kind.job not in jobs]:
-            self._remove(kind)
+    def erase(self, erasure: Erasure) -> None:
+        """Remove the texts of the erased jobs. The counts of other failures remain."""
+        for kind in list(self.kinds.values()):
+            if erasure.covers(kind.last_ms, kind.job, kind.tube, kind.lineage):
+                kind.title, kind.error = reduce_title(kind.title), b""
+                kind.traceback = kind.lineage = b""
+                if kind.count == 1:
+                    self._remove(kind)
 
     def _insert(self, kind: ErrorKind) -> None:
         known = self._tubes.get(kind.tube, {})
@@ -120,8 +128,15 @@ class RecentErrors:
 
     def find(self, tube: str, now_ms: int) -> list[ErrorKind]:
         """Return a tube's kinds of the last week, by number of recent failures, then by time."""
-        kinds = self._tubes.get(tube, {}).values()
-        return sorted(
-            (kind for kind in kinds if now_ms - kind.last_ms < _MAX_AGE_MS),
-            key=lambda kind: (-kind.count_recent(now_ms), -kind.last_ms),
-        )
+        return _sort(self._tubes.get(tube, {}).values(), now_ms)
+
+    def find_in_all(self, is_selected: Callable[[str], bool], now_ms: int) -> list[ErrorKind]:
+        """Do the same as `find`, for all selected tubes."""
+        return _sort((kind for kind in self.kinds.values() if is_selected(kind.tube)), now_ms)
+
+
+def _sort(kinds: Iterable[ErrorKind], now_ms: int) -> list[ErrorKind]:
+    return sorted(
+        (kind for kind in kinds if now_ms - kind.last_ms < _MAX_AGE_MS),
+        key=lambda kind: (-kind.count_recent(now_ms), -kind.last_ms),
+    )

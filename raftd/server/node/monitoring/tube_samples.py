@@ -8,17 +8,17 @@ takes about 20 bytes.
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from msgspec import Raw, Struct, field, msgpack
 
+from raftd.server.node.monitoring.erasures import Erasure, erase_errors
 from raftd.server.node.monitoring.figures import JobTally, SeriesPoint
 from raftd.server.node.monitoring.job_counts import (
     MAX_ENDED_JOBS,
     DoneJob,
     EndedJob,
-    clear_errors,
     to_ended,
 )
 from raftd.server.node.monitoring.recent_errors import RECENT_MINUTES
@@ -101,11 +101,9 @@ class TubeSamples(Struct, array_like=True, gc=False):
         if ended:
             self.ended = _append(self.ended, ended, count)
 
-    def clear_errors(self, kept_jobs: Container[int]) -> bool:
-        """Clear the errors of the jobs not in `kept_jobs`. Return whether there were any."""
-        if has_changed := clear_errors(ended := _decode_jobs(self.ended), kept_jobs):
-            self.ended = _encode(ended)
-        return has_changed
+    def erase_errors(self, tube: str, erasures: list[Erasure]) -> None:
+        erase_errors(jobs := _decode_jobs(self.ended), tube, erasures)
+        self.ended = _encode(jobs)
 
     def read_jobs(self) -> tuple[list[EndedJob], list[EndedJob]]:
         """Return the jobs that have ended with and without success, oldest first."""

@@ -14,7 +14,7 @@ from raftd.server.web.http.routing import RAW, NoParameters, RequiredPermission,
 from raftd.server.web.http.schemas import Schemas
 from raftd.server.web.http.site import JSON
 from raftd.server.web.http.sse import EVENT_STREAM
-from raftd.server.web.v1.types import PARTS
+from raftd.server.web.v1.types import PARTS, TubePattern
 
 #: Problem types common to all requests, requests with a body, writes, and authenticated requests.
 _COMMON_PROBLEMS = (
@@ -110,7 +110,9 @@ def _parameters(route: Route, schemas: Schemas) -> Iterator[_Object]:
         return {"name": name, "in": place, "required": is_required, "schema": schema}
 
     for name in re.findall(r"{(\w+)}", route.path):
-        yield describe(name, "path", PARTS[name], is_required=True)
+        yield describe(
+            name, "path", TubePattern if route.accepts_pattern else PARTS[name], is_required=True
+        )
     for place, struct in ("query", route.query), ("header", route.raw or NoParameters):
         for field in msgspec.structs.fields(struct):
             yield describe(field.encode_name, place, field.type, field.required)

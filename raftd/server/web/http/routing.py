@@ -29,7 +29,7 @@ from raftd.server.node.node import Node
 from raftd.server.web.auth.cookies import CSRF_HEADER
 from raftd.server.web.http.problems import Rejected
 from raftd.server.web.http.site import JSON, HttpRequest
-from raftd.server.web.v1.types import PARTS
+from raftd.server.web.v1.types import PARTS, TubePattern
 
 #: Bodies up to this size in bytes may contain integers written as floats, such as 3.0. Accepting
 #: them requires a slower decoder.
@@ -95,6 +95,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     kind: str = JSON  # the media type of the reply
     events: dict[str, type] = {}  # payload types of server-sent events, by name
     links: Links = {}
+    accepts_pattern: bool = False  # whether the tube in the path can contain a `*`
     summary: str
     name: str
     handler: Callable[..., Any]
@@ -210,7 +211,10 @@ class Router:
             return False
         routes, raw_parts = self._tree.find(call.parts)
         route = self._select_route(call, routes)
-        arguments = {name: _convert_part(name, value) for name, value in raw_parts.items()}
+        arguments = {
+            name: _convert_part(name, value, route.accepts_pattern)
+            for name, value in raw_parts.items()
+        }
         query, body = read_query(call.query, route.query), _read_body(call, route)
         if route.query_argument:
             arguments[route.query_argument] = query
@@ -298,9 +302,9 @@ def _decode(body: bytes, route: Route) -> object:
 
 
 @lru_cache(maxsize=256)
-def _convert_part(name: str, value: str) -> object:
+def _convert_part(name: str, value: str, accepts_pattern: bool) -> object:
     """Convert a path parameter. Raises BadRequest."""
-    return convert(value, PARTS[name], name)
+    return convert(value, TubePattern if accepts_pattern else PARTS[name], name)
 
 
 def to_utf8(body: bytes) -> bytes:

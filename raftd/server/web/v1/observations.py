@@ -78,6 +78,7 @@ class ErrorKindView(Struct):
     error: str
     traceback: str
     deleted: int
+    tube: str
 
 
 class ErrorList(Struct):
@@ -117,6 +118,7 @@ def _error_view(kind: ErrorInfo) -> ErrorKindView:
         error=kind.error,
         traceback=kind.traceback,
         deleted=kind.deleted,
+        tube=kind.tube,
     )
 
 
@@ -146,11 +148,12 @@ class ObservationApi(QueueApi):
         self._check_tube(request, tube)
         return self._node.observations.tube_series(tube, options.span)
 
-    @route("GET", "/v1/tubes/{tube}/errors", RequiredPermission.READ)
+    @route("GET", "/v1/tubes/{tube}/errors", RequiredPermission.READ, accepts_pattern=True)
     async def _list_errors(self, request: RoutedRequest, tube: str) -> ErrorList:
         """List the kinds of errors with which a tube's jobs have failed in the last week."""
         self._check_tube(request, tube)
-        kinds = describe_errors(self._node, tube, request.permissions.now_ms)
+        permissions = request.permissions
+        kinds = describe_errors(self._node, tube, permissions.readable, permissions.now_ms)
         return ErrorList(list(map(_error_view, kinds)))
 
     @route("GET", "/v1/tubes/{tube}/ended", RequiredPermission.READ)
@@ -172,9 +175,9 @@ class ObservationApi(QueueApi):
         )
 
     def _check_tube(self, request: RoutedRequest, name: str) -> None:
-        """Raise Rejected unless the caller can read the tube."""
+        """Raise Rejected unless the caller can read the tube. A pattern omits the others."""
         self._check_users_are_known()
-        if not request.permissions.can_read(name):
+        if "*" not in name and not request.permissions.can_read(name):
             raise refuse(request.permissions, (Right.READ, name))
 
     def _check_users_are_known(self) -> None:

@@ -1,4 +1,4 @@
-"""Lists of a tube's jobs: in queue order (`/jobs`), or by their content (`/search`)."""
+"""Selections of jobs: in queue order (`/jobs`), or by their content (`/search`, `/erase`)."""
 
 from __future__ import annotations
 
@@ -13,14 +13,16 @@ from raftd.common.limits import (
     MAX_COUNTED_JOBS,
     MAX_FIND_LENGTH,
     MAX_FOUND_JOBS,
+    MAX_REPLAY_JOBS,
     MAX_SEARCHED_BYTES,
     MAX_SEARCHED_JOBS,
 )
+from raftd.protocol.schema import operations
 from raftd.protocol.schema.search import Search, SearchOutcome, SearchState
 from raftd.protocol.schema.users import Right
 from raftd.protocol.wire.client import FindRequest, JobInfo, JobsFound
 from raftd.protocol.wire.tube_names import TubeName
-from raftd.protocol.wire.validation import find_search_problem
+from raftd.protocol.wire.validation import find_problem, find_search_problem
 from raftd.server.jobs.machine import StateMachine
 from raftd.server.jobs.model.job import Job, JobState, StoredBody
 from raftd.server.jobs.model.tube import Tube
@@ -29,7 +31,7 @@ from raftd.server.listeners.native.search import find_jobs
 from raftd.server.web.http.problems import Rejected
 from raftd.server.web.http.routing import RequiredPermission, RoutedRequest, route
 from raftd.server.web.v1 import types as s
-from raftd.server.web.v1.base import QueueApi, find_tube, get_queue
+from raftd.server.web.v1.base import OPERATION_PROBLEMS, QueueApi, find_tube, get_queue
 
 #: The maximum number of bytes of each body in a list in queue order.
 MAX_LISTED_BODY_BYTES = 1_024
@@ -99,6 +101,30 @@ class _SearchQuery(s.Input):
         ]
         | UnsetType
     ) = UNSET
+
+
+class Erase(s.Input):
+    """A request to erase the jobs that have all `headers`, and are among `ids`. One of the two is
+    required. With `dry_run`, the jobs are only counted."""
+
+    headers: dict[str, str] = field(default_factory=dict)
+    ids: (
+        Annotated[tuple[s.JobId, ...], Meta(min_length=1, max_length=MAX_REPLAY_JOBS)] | UnsetType
+    ) = UNSET
+    after: s.NonNegative = 0
+    dry_run: bool = False
+
+
+class Erased(Struct):
+    """The result of one step. `more`: repeat the request with this `after`. `running`: the jobs
+    that were only cancelled; repeat the whole erasure when they have ended. `denied`: something
+    may be left, because the user cannot manage its tube."""
+
+    done: int
+    running: int
+    denied: bool
+    after: int
+    more: bool
 
 
 class JobList(Struct):
@@ -200,7 +226,28 @@ class SearchApi(QueueApi):
         ]
         return listed
 
-    @route("GET", "/v1/tubes/{tube}/search", RequiredPermission.READ, problems=("bad-search",))
+    @route(
+        "POST",
+        "/v1/tubes/{tube}/erase",
+        accepts_pattern=True,
+        problems=("bad-search", *OPERATION_PROBLEMS),
+    )
+    async def _erase(self, request: RoutedRequest, tube: str, body: Erase) -> Erased:
+        """Run one step of erasing jobs, their descendants, and all that they have left behind."""
+        headers = tuple(body.headers.items())
+        operation = operations.Erase(tube, headers, body.ids or (), body.after, body.dry_run)
+        if problem := find_problem(operation):
+            raise Rejected("bad-search", problem)
+        reply = await self._perform(request, operation)
+        return Erased(reply.done, reply.running, reply.is_denied, reply.after, not reply.is_done)
+
+    @route(
+        "GET",
+        "/v1/tubes/{tube}/search",
+        RequiredPermission.READ,
+        accepts_pattern=True,
+        problems=("bad-search",),
+    )
     async def _search(self, request: RoutedRequest, tube: str, query: _SearchQuery) -> Matches:
         """Run one step of a search for the jobs that meet all given conditions."""
         headers = tuple(header.partition("=")[::2] for header in query.header)

@@ -30,7 +30,7 @@ from raftd.protocol.schema.worker_ids import WORKER_ID_PATTERN
 from raftd.protocol.wire.client import JobInfo, WaitReason
 from raftd.protocol.wire.policy_document import Seconds
 from raftd.protocol.wire.schedule_document import Base64, ScheduleName
-from raftd.protocol.wire.tube_names import TubeName
+from raftd.protocol.wire.tube_names import MAX_TUBE_NAME_BYTES, TUBE_PATTERN, TubeName
 from raftd.server.jobs.machine import StateMachine
 from raftd.server.jobs.model.job import Job, JobState
 from raftd.server.jobs.model.job_events import JobEventKind
@@ -98,6 +98,14 @@ DEFAULT_PRIORITY, DEFAULT_TTR_MS = 65_536, 60_000
 
 _UserName = Annotated[str, Meta(min_length=1, max_length=MAX_USER_NAME_LENGTH)]
 
+TubePattern = Annotated[
+    str,
+    Meta(
+        pattern=TUBE_PATTERN,
+        max_length=MAX_TUBE_NAME_BYTES,
+        description="A tube name, which can contain one * as a wildcard.",
+    ),
+]
 #: The types of path parameters.
 PARTS = {
     "tube": TubeName,

@@ -14,6 +14,7 @@ from raftd.lab.sim.model.auth.users import NOT_AUTHORIZED, NOT_FOUND, Key, Model
 _PUT, _RESERVE, _SUBSCRIBE, _DELETE, _KICK, _KICK_JOBS = 1, 2, 3, 6, 11, 12
 _PAUSE, _DECLARE, _UNDECLARE, _SET_POLICIES, _REPLAY = 13, 14, 15, 17, 18
 _SET_SCHEDULE, _PAUSE_SCHEDULE, _RUN_SCHEDULE, _CLEAR, _CANCEL_JOBS = 19, 20, 21, 22, 24
+_ERASE = 34
 _CLOSE_PARENTS, _DELETE_AND_PUT, _STORE_RECORD, _END_WORKER, _CHECKPOINT = 27, 28, 30, 31, 32
 _EXPIRY_LEVEL = 9
 
@@ -36,6 +37,9 @@ def check_operation(model: Model, key: Key, operation: list[Any]) -> Refusal:
         required = [("work", tube) for tube in args[0]]
     elif tag in (_KICK, _PAUSE, _DECLARE, _UNDECLARE, _CLEAR):
         required = [("manage", args[0])]
+    elif tag == _ERASE:
+        is_allowed = access.overlaps(model, key, "manage", args[0])
+        return None if is_allowed and not access.require(model, key) else [NOT_AUTHORIZED]
     elif tag == _END_WORKER:
         required = [("operate", "*")]
     elif tag == _SET_POLICIES:

@@ -106,6 +106,18 @@ def allows(model: Model, key: Key, right: str, tube: str) -> bool:
     return _is_granted(model.users[name], right, tube) if name in model.users else bool(name)
 
 
+def overlaps(model: Model, key: Key, right: str, pattern: str, is_denial: bool = False) -> bool:
+    """Return whether a grant includes any tube of a name, or of a pattern that ends with `*`."""
+    if (user := model.users.get(find_user(model, find_login(model, key)))) is None:
+        return not is_denial
+    starts = ("*", pattern[:-1]) if "*" in pattern else ()
+    return any(
+        (granted, is_denied) == (right, is_denial)
+        and (fnmatchcase(pattern, tubes) or tubes.startswith(starts))
+        for granted, tubes, is_denied in user["grants"]
+    )
+
+
 def require(model: Model, key: Key, *required: tuple[str, str]) -> Refusal:
     """Require a valid login, and each (right, tube)."""
     is_allowed = not model.users or (

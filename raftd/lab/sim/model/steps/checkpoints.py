@@ -114,7 +114,7 @@ def signal(
         return [_OUT_OF_MEMORY, "keys"]
     reply = _add_signal(model, key, job, name, body, repeats)
     if scoped and reply[:2] == [_CHECKPOINTED, True]:
-        model.remember_key(scoped, fingerprint, [id])
+        model.remember_key(scoped, fingerprint, [id], tracking.find_lineage(model, job))
         model.protected_keys |= {scoped}
     return reply
 
@@ -181,8 +181,8 @@ def result_stored(model: Model, job: Job, steps: dict[str, tuple[int, bytes]]) -
         model.default_results.pop(id, None)
         is_lasting = not capacity.admit(model, None, RequestCost(memory=len(row[4])), True)
     model.result_extras.pop(id, None)
-    if steps or is_lasting:
-        model.result_extras[id] = steps, is_lasting
+    if (lineage := tracking.find_lineage(model, job)) or steps or is_lasting:
+        model.result_extras[id] = steps, is_lasting, lineage
 
 
 def _admit(

@@ -60,7 +60,7 @@ def test_large_parent_fails_only_itself_and_only_when_memory_is_used_up():
     queue.finish(b"small", parent=small)
     for count in range(1, 100):
         last = queue.finish(bytes(4_000), parent=large)  # a producer's put is accepted
-        if count * 4_530 < 1.2 * LIMIT:
+        if count * 4_750 < 1.2 * LIMIT:
             assert len(read_children(queue, large).results) == count
     queue.restart()
     found = read_children(queue, large)

@@ -32,7 +32,9 @@ def search(queue, max_jobs=2, **conditions):
     """Return the ids of the matching records, read in small pages."""
     wanted, ids, after, is_done = Search("mail", **{"outcome": "any", **conditions}), [], 0, False
     while not is_done:
-        page, after, is_done = select_records(queue.machine, wanted, queue.now, after, max_jobs)
+        page, after, is_done = select_records(
+            queue.machine, wanted, ["mail"], queue.now, after, max_jobs
+        )
         ids += [id for id, _ in page]
     return ids
 
@@ -156,7 +158,11 @@ def test_page_reads_a_bounded_number_of_records():
         first = queue.add(count=500)
         queue.cancel(*range(first, first + 500))
     wanted = Search("mail", outcome="done")
-    assert select_records(queue.machine, wanted, queue.now, 0, 1) == ([], MAX_SEARCHED_JOBS, False)
+    assert select_records(queue.machine, wanted, ["mail"], queue.now, 0, 1) == (
+        [],
+        MAX_SEARCHED_JOBS,
+        False,
+    )
 
 
 def test_waiting_jobs_are_listed_newest_first():

@@ -37,6 +37,10 @@ def find(queue, search, readable=TUBES):
     [
         (Search("mail"), [2, 3, 4, 5]),
         (Search("missing"), []),
+        (Search("m*"), [2, 3, 4, 5]),
+        (Search("*", headers=(("TENANT", "17"),)), [3, 6]),
+        (Search("*l", "failed"), [1, 2]),
+        (Search("shop.*"), []),
         (Search("mail", "buried"), [2]),
         (Search("mail", "reserved"), [3]),
         (Search("mail", "delayed"), [4]),
@@ -60,6 +64,17 @@ def test_a_job_must_meet_all_conditions(queue, search, ids):
 def test_unreadable_tubes_are_not_revealed(queue):
     assert find(queue, Search("mail", "dead"), ["mail"]) == []
     assert find(queue, Search("dead", origin="mail"), ["dead"]) == []
+    assert find(queue, Search("*"), ["other"]) == [6]
+    assert find(queue, Search("m*", "dead"), ["dead"]) == []
+
+
+@pytest.mark.parametrize(
+    ("text", "matches"),
+    [("müller", True), ('"name": "Müller"', True), ('"id":  7', True), ("a b", False)],
+)
+def test_json_matches_whatever_its_escapes_and_spaces(text, matches):
+    for body in rb'{"name":"M\u00dcller", "id": 7, "ab', '{"name":"Müller","id":7,"ab'.encode():
+        assert body_contains(body, text) == matches
 
 
 def test_text_is_found_in_a_binary_body():

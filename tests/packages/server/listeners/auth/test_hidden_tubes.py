@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
@@ -122,6 +123,35 @@ def test_hidden_names_cannot_be_guessed_by_replaying(listeners):
         assert f'"skipped":{skipped},' in text
         reply = send_request(connect(listeners, token), w.OperationRequest(1, 0, [], operation))
         assert (type(reply), reply.skipped) == (r.Replayed, skipped)
+
+
+def test_pattern_neither_finds_nor_erases_jobs_in_hidden_tubes(listeners):
+    http, tenant = listeners.http(), {"headers": {"tenant": "17"}}
+    for tube in "mail", "mail.secret":
+        assert (
+            http.request("POST", f"/v1/tubes/{tube}/jobs", ROOT, {"body": "x", **tenant})[0] == 201
+        )
+
+    def find(token):
+        reply = json.loads(http.request("GET", "/v1/tubes/m*/search?header=tenant", token)[1])
+        return [job["tube"] for job in reply["jobs"]]
+
+    def erase(pattern, token, **body):
+        steps = [{"after": 0, "more": True}]
+        while steps[-1]["more"]:
+            request = body | {"after": steps[-1]["after"]}
+            steps.append(
+                json.loads(http.request("POST", f"/v1/tubes/{pattern}/erase", token, request)[1])
+            )
+        return steps[-1]["done"], steps[-1]["denied"]
+
+    assert (find(ANN), find(ROOT)) == (["mail"], ["mail", "mail.secret"])
+    assert "secret" not in http.request("GET", "/v1/tubes/*/errors", ANN)[1]
+    assert http.request("POST", "/v1/tubes/mail.*/erase", ANN, tenant)[0] == 403
+    assert erase("m*", ANN, ids=[3]) == (0, True)
+    assert erase("m*", ANN, **tenant) == (1, True)
+    assert find(ROOT) == ["mail.secret"]
+    assert erase("m*", ROOT, **tenant) == (1, False)
 
 
 def dead_letter(listeners: Listeners) -> str:

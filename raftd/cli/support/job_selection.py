@@ -1,0 +1,45 @@
+"""The jobs that the options of `raftd jobs` select for an erasure, and whether a name is known."""
+
+from __future__ import annotations
+
+from fnmatch import fnmatchcase
+from itertools import chain, takewhile
+from typing import TYPE_CHECKING, Any
+
+from raftd.protocol.schema.search import SearchState
+
+if TYPE_CHECKING:
+    from raftd.client import Client
+
+#: The conditions that a record cannot meet.
+_OF_EXISTING_JOBS = "origin", "parent", "error_kind"
+
+
+def erase_jobs(
+    client: Client, tube: str, state: SearchState | None, conditions: dict[str, Any], dry_run: bool
+) -> int:
+    """Erase the matching jobs, and return their number.
+
+    Nodes find headers themselves, also those of results. Other conditions need a search.
+    """
+    given = {name for name, value in conditions.items() if value} - {"newest_first"}
+    if given == {"headers"} and not state and all(conditions["headers"].values()):
+        return client.erase(tube, headers=conditions["headers"], dry_run=dry_run)
+    found = [client.find(tube, state=state or "", **conditions)]
+    if not (state or conditions["outcome"]):
+        found.append(client.find(tube, state="dead", **conditions))
+        if given.isdisjoint(_OF_EXISTING_JOBS):
+            found.append(client.find(tube, **dict[str, Any](conditions, outcome="any")))
+    return client.erase(tube, ids=[job.id for job in chain(*found)], dry_run=dry_run)
+
+
+def is_known(client: Client, tube: str) -> bool:
+    """Return whether a tube, a dead letter or a record matches a name or a pattern."""
+    prefix, star, _ = tube.partition("*")
+    before = prefix[:-1]  # the listing starts after this name
+    names = (each.tube for each in client.tubes(before)) if star else ()
+    if any(fnmatchcase(name, tube) for name in takewhile(lambda n: n.startswith(before), names)):
+        return True
+    if not star and client.stats(tube) is not None:
+        return True
+    return any(chain(client.find(tube, state="dead"), client.find(tube, outcome="any")))

@@ -1,0 +1,116 @@
+"""Patterns and erasure in the command and the clients, with a real node."""
+
+from __future__ import annotations
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from raftd.client import NotAuthorized, Refused, ResultGone, TimedOut
+from raftd.client.calls.erasure import ErasureScans
+from raftd.protocol.schema import replies as r
+from raftd.tasks import App
+from raftd.testing.local_cluster import wait_for
+from tests.packages.client.harness import url
+
+ADA, BOB = {"tenant": "17"}, {"tenant": "18"}
+
+
+def fail(queue, tube, error, headers=ADA):
+    id = queue.put(tube, error, headers=headers)
+    queue.reserve(tube).dead_letter(error)
+    return id
+
+
+def list_ids(result):
+    return [job["id"] for job in json.loads(result.stdout)]
+
+
+def test_pattern_lists_replays_and_deletes(raftd, queue, tube):
+    queue.set_policy(f"{tube}.a", {"dead_letter": f"dead-{tube}"})
+    ids = [fail(queue, f"{tube}.{name}", "KeyError: 7") for name in "ab"]
+    assert list_ids(raftd(f"jobs {tube}.* --state dead --json-array")) == ids
+    rows = raftd(f"jobs {tube}.* --state dead").stdout.splitlines()
+    assert [row.split()[1] for row in rows] == ["tube", f"{tube}.a", f"{tube}.b"]
+    kinds = queue.errors(f"{tube}.*")
+    assert sorted(kind.tube for kind in kinds) == [f"{tube}.a", f"{tube}.b"]
+    assert f"{tube}.b" in raftd(f"errors {tube}.*").stdout
+    assert raftd(f"errors {tube}.* {kinds[0].id} --replay").stdout == "2\n"
+    assert raftd(f"jobs {tube}.* --all --delete").stdout == "2\n"
+
+
+def test_pattern_merges_the_histories_of_its_tubes(queue, tube):
+    for name in "ab":
+        queue.set_policy(f"{tube}.{name}", {"history": True, "retain_s": 600})
+    ids = [queue.put(f"{tube}.{name}", "") for name in "abab"]
+    for id in ids:
+        queue.cancel(id)
+    for order in 1, -1:
+        found = queue.find(f"{tube}.*", outcome="any", newest_first=order < 0)
+        assert [job.id for job in found] == ids[::order]
+
+
+@pytest.mark.parametrize("action", ["--replay", "--cancel", "--delete", "--erase"])
+def test_action_fails_for_an_unknown_name(raftd, queue, tube, action):
+    queue.put(f"{tube}.a", "")
+    for known in f"{tube}.a", f"{tube}.*", f"{tube}.a*", f"*{tube}.a":
+        assert raftd(f"jobs {known} --header tenant=17 {action}").stdout == "0\n"
+    for unknown in tube, f"{tube}.b*":
+        result = raftd(f"jobs {unknown} --header tenant=17 {action}", 1)
+        assert (result.stdout, "no tube, dead letter or record" in result.stderr) == ("", True)
+
+
+def test_application_searches_only_its_own_tasks(cluster, queue, tube):
+    app = App(tube, url=url(cluster))
+    tasks = [app.task(name=name)(lambda: None) for name in ("a", "eu.b")]
+    ids = [
+        queue.put(name, "{}", headers=ADA) for name in (tasks[0].tube, f"{tube}.c", tasks[1].tube)
+    ]
+    assert [job.id for job in app.search_sync(headers=ADA)] == ids[::2]
+
+
+@pytest.mark.parametrize("condition", ["--header tenant=17", "--body ada@"])
+def test_erasure_removes_jobs_records_results_and_errors(raftd, queue, tube, condition):
+    name = f"{tube}.a"
+    queue.set_policy(name, {"history": True, "retain_s": 600, "dead_letter": f"dead-{tube}"})
+    ids = [queue.put(name, "ada@", headers=ADA)]
+    queue.reserve(name).delete(b"for ada@")
+    ids += [fail(queue, name, "no ada@"), queue.put(name, "ada@", headers=ADA, delay=600)]
+    other = fail(queue, name, "bob is unknown", BOB)
+    assert raftd(f"jobs {tube}.* {condition} --erase --dry-run").stdout == "3\n"
+    assert raftd(f"jobs {tube}.* {condition} --erase").stdout == "3\n"
+    assert [queue.get_job(id) for id in ids] == [None] * 3
+    with pytest.raises(ResultGone, match="erased"):
+        queue.result(ids[0])
+    assert [kind.job for kind in queue.errors(name)] == [other]
+
+
+def test_erasure_waits_for_a_running_job(queue, tube):
+    id = queue.put(tube, "", headers=ADA)
+    job = queue.reserve(tube)
+    with pytest.raises(TimedOut, match="still run"):
+        queue.erase(tube, headers=ADA, timeout=0)
+    wait_for(lambda: job.cancelled, 20, "the cancellation")
+    with ThreadPoolExecutor(1) as pool:
+        count = pool.submit(queue.erase, tube, headers=ADA)
+        job.delete(b"ada@")
+        assert count.result() == 1
+    assert queue.wait(id).result_gone
+
+
+def test_erasure_fails_at_its_end_if_a_right_was_missing():
+    scans = ErasureScans("shop.*", ADA, None, 0, False)
+    for call in scans.list_calls():
+        call.parse(r.Erased(2, 0, is_denied=True, after=0, is_done=True))
+    with pytest.raises(NotAuthorized, match=r"incomplete \(jobs erased: 2\)"):
+        scans.must_repeat()
+
+
+def test_erasure_needs_a_selection(raftd, queue, tube):
+    assert "needs a condition" in raftd(f"jobs {tube} --all --erase", 2).stderr
+    for headers in {}, {"tenant": ""}:
+        with pytest.raises(Refused, match="an erasure needs"):
+            queue.erase(tube, headers=headers)
+    queue.put(tube, "", headers=ADA)
+    assert queue.erase(tube, headers=ADA, ids=[]) == 0
