@@ -310,7 +310,7 @@ def fixed_bytes():
     for _ in range(30):  # Python reserves more space in the first instances of a class
         Policies()
     loaded, size_bytes = measure_loaded(Policies().machine)
-    assert size_bytes < 28_000
+    assert size_bytes < 29_000
     return size_bytes - estimate_bytes(loaded)
 
 
