@@ -21,7 +21,7 @@ HISTORY = {"history": True, "retain_s": 600}
 
 
 def wait_for_ids(page, ids):
-    cells = page.locator(".jobs tbody th")
+    cells = page.locator(".jobs tbody th a")
     wait_for(lambda: cells.all_inner_texts() == [f"#{id}" for id in ids])
 
 
@@ -114,3 +114,24 @@ def test_going_back_keeps_the_search_and_its_page(cluster, queue, open_page):
     page.go_back()
     wait_for_ids(page, [ids[-1]])
     assert page.get_by_label("Body contains").input_value() == "needle"
+
+
+def test_pattern_searches_and_replays_the_jobs_of_an_application(cluster, queue, open_page):
+    queue.set_policy("app.a", HISTORY)
+    tubes = "app.a", "app.a", "app.b", "apple"
+    done, *dead, _ = (queue.put(tube, "", headers={"tenant": "17"}) for tube in tubes)
+    queue.reserve("app.a").delete()
+    for tube in tubes[1:]:
+        queue.reserve(tube).dead_letter("KeyError: 'x'")
+    page = open_page(get_origin(cluster, 1), "#/tubes")
+    page.get_by_label("Name contains").fill("app.")
+    page.get_by_role("link", name="app.*").click()
+    page.get_by_label("Header").fill("tenant=17")
+    wait_for_ids(page, [*dead, done])
+    wait_for(lambda: page.locator(".errors li").count() == 2)
+    assert find_violations(page) == []
+    press(page, "Replay 2 jobs …")
+    assert "of all tubes that match app.*" in page.inner_text("dialog")
+    confirm(page, "Replay 2 jobs")
+    wait_for_message(page, "Replayed 2 jobs.")
+    assert [job.id for job in queue.find("app*", state="ready")] == dead

@@ -47,8 +47,8 @@ export function errorSection(list, tube, jobs, opensSample) {
     problem && errorText(`Cannot load the errors. ${problem}`),
     h("ol", { class: "errors" }, shown.map((kind, index) => h(
       "li",
-      { key: kind.id },
-      describeKind(kind),
+      { key: `${kind.tube} ${kind.id}` },
+      describeKind(kind, kind.tube !== list.name),
       actions(tube, kind, jobs),
       sample(kind, opensSample && index === 0),
     ))),
@@ -56,11 +56,13 @@ export function errorSection(list, tube, jobs, opensSample) {
   );
 }
 
-function describeKind({ title, place, tasks, count: total, recent, first_at, last_at }) {
+function describeKind(kind, showsTube) {
+  const { tube, title, place, tasks, count: total, recent, first_at, last_at } = kind;
   const names = Object.entries(tasks).map(([name, failures], _, all) => (
     all.length > 1 ? `${name} (${count(failures)})` : name
   ));
-  const origin = [names.length > 0 && `task ${names.join(", ")}`, place].filter(Boolean);
+  const task = names.length > 0 && `task ${names.join(", ")}`;
+  const origin = [showsTube && tube, task, place].filter(Boolean);
   return h(
     "div",
     {},
@@ -89,7 +91,7 @@ function sample({ job, error, traceback }, open) {
     h("p", {}, "Job ", jobLink(job), ": ", h("code", {}, error)),
     traceback
       ? h("pre", { class: "traceback", tabindex: 0 }, traceback)
-      : quiet("The worker sent no traceback."),
+      : quiet("The worker sent no traceback, or it was erased."),
   );
 }
 
@@ -103,6 +105,6 @@ function actions(tube, kind, jobs) {
     "p",
     { class: "buttons" },
     button("List dead jobs", () => showErrorKind(jobs, kind)),
-    errorKindButtons(tube.name, kind),
+    errorKindButtons(kind.tube, kind),
   );
 }

@@ -6,7 +6,15 @@ import { isAllowed } from "./app.js";
 import { moment, span } from "./format.js";
 import { h } from "./h.js";
 import { isJson, requireJson } from "./json.js";
-import { actionButton, excerpt, failedAttempts, jobLink, outcomeMark, table } from "./parts.js";
+import {
+  actionButton,
+  excerpt,
+  failedAttempts,
+  jobLink,
+  outcomeMark,
+  table,
+  tubeLink,
+} from "./parts.js";
 import { putOnce } from "./put.js";
 import { BODY_BYTES, bodyStart } from "./search.js";
 
@@ -45,6 +53,7 @@ export const runTime = (job) => between(job.started_at, job.finished_at);
 // A column with `has` is shown only if one of the jobs has a value for it.
 const COLUMNS = [
   { label: "Job", cell: (job) => jobLink(job.id) },
+  { label: "Tube", has: (job, name) => job.tube !== name, cell: (job) => tubeLink(job.tube) },
   { label: "Outcome", cell: outcomeMark },
   { label: "Body", cell: bodyStart },
   { label: "Group", has: (job) => job.group, cell: (job) => excerpt(job.group) },
@@ -56,10 +65,10 @@ const COLUMNS = [
   { label: "Actions", has: (job) => isAllowed("put", job.tube), cell: runAgainButton },
 ];
 
-export function recordTable(rows, empty) {
+export function recordTable(name, rows, empty) {
   return h("div", { key: "table", class: "jobs" }, table({
     caption: "finished jobs",
-    columns: COLUMNS.filter(({ has }) => !has || rows.some(has)),
+    columns: COLUMNS.filter(({ has }) => !has || rows.some((job) => has(job, name))),
     rows,
     key: (job) => job.id,
     empty,

@@ -32,7 +32,7 @@ import {
   table,
   tubeLink,
 } from "./parts.js";
-import { BODY_BYTES, MAX_LISTED, bodyStart, continueSearch, newSearch } from "./search.js";
+import { BODY_BYTES, MAX_LISTED, bodyStart, continueSearch, isPattern, newSearch } from "./search.js";
 import { isResultTube } from "./tasks.js";
 
 const QUEUES = ["ready", "reserved", "delayed", "buried"];
@@ -122,7 +122,8 @@ export function reloadJobs(list) {
     load(list, loadFinished);
     return;
   }
-  if ([...QUEUES, ...UNFILTERED].includes(list.jobState) && !Object.keys(filter).length) {
+  const isQueue = !isPattern(list.name) && [...QUEUES, ...UNFILTERED].includes(list.jobState);
+  if (isQueue && !Object.keys(filter).length) {
     load(list, list.jobState === "ended" ? loadEnded : loadPage);
     return;
   }
@@ -298,19 +299,25 @@ function midnight(daysAgo) {
 
 // -- drawing ------------------------------------------------------------------------------------
 
-export function jobList(tube, list) {
-  const { deadLetters, jobState, page, problem, search } = list;
+// Return the states with their labels. `tube` is null for a pattern.
+function listStates(tube, { deadLetters, hasHistory }) {
+  if (!tube) return [...QUEUES, "dead", "all", "finished"].map((name) => [name, name]);
   const blocked = (name) => (
     name === "ready" && tube.blocked ? `, blocked ${count(tube.blocked)}` : ""
   );
   const total = (name) => (name === "buried" ? countBuried(tube) : tube[name]);
-  const options = [
+  return [
     ...QUEUES.map((name) => [name, `${name} ${count(total(name))}${blocked(name)}`]),
     ["dead", deadLetters === null ? "dead" : `dead ${count(tube.dead + deadLetters)}`],
     ["all", "all"],
     ["retrying", "waiting for a retry"],
-    list.hasHistory ? ["finished", "finished"] : ["ended", "recently ended"],
+    hasHistory ? ["finished", "finished"] : ["ended", "recently ended"],
   ];
+}
+
+export function jobList(tube, list) {
+  const { jobState, page, problem, search } = list;
+  const options = listStates(tube, list);
   const choose = (name) => {
     list.jobState = name;
     list.filter.kind = null;
@@ -342,7 +349,9 @@ function queuePage(tube, list) {
     reloadJobs(list);
   };
   const pages = pager({ pageStarts, next: page.more && page.after, go });
-  if (jobState === "finished") return [recordTable(page.jobs, "No finished job matches."), pages];
+  if (jobState === "finished") {
+    return [recordTable(list.name, page.jobs, "No finished job matches."), pages];
+  }
   return [
     jobState === "buried" && tube.dead_buried > 0 &&
       quiet("This list also has the dead jobs that have stayed in this tube."),
@@ -423,7 +432,11 @@ function columns({ name, jobState }) {
     { label: "Unique key", has: (job) => job.unique, cell: (job) => excerpt(job.unique) },
     { label: "Parent", has: (job) => job.parent, cell: ({ parent }) => parent && jobLink(parent) },
     { label: "Children", has: (job) => job.children, cell: childrenBar },
-    { label: "Now in", has: (job) => job.tube !== name, cell: (job) => tubeLink(job.tube) },
+    {
+      label: isPattern(name) ? "Tube" : "Now in",
+      has: (job) => job.tube !== name,
+      cell: (job) => tubeLink(job.tube),
+    },
     {
       label: "Source tube",
       has: ({ death }) => death?.tube && death.tube !== name,

@@ -22,6 +22,8 @@ import { overviewView } from "./overview.js";
 import { actionButton, button, dialog, errorText, link, mark } from "./parts.js";
 import { schedulesView } from "./schedules.js";
 import { signInView } from "./signin.js";
+import { patternView } from "./pattern.js";
+import { isPattern } from "./search.js";
 import { tubeView } from "./tube.js";
 import { tubesView } from "./tube_list.js";
 import { usersView } from "./users.js";
@@ -30,7 +32,7 @@ import { workersView } from "./workers.js";
 const VIEWS = {
   "": overviewView,
   tubes: tubesView,
-  tube: tubeView,
+  tube: (name = "", cause) => (isPattern(name) ? patternView(name) : tubeView(name, cause)),
   job: jobView,
   workers: workersView,
   schedules: schedulesView,

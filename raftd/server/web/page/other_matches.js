@@ -15,13 +15,14 @@ export async function findOtherMatches(list, { body, error, header, group, paren
   const filter = { body, error, header, group };
   const [states, isAll] = [new Set(), jobState === "all"];
   if (!isAll && !parent && !Object.values(filter).some(Boolean)) return null;
+  const shown = new Set(list.search?.matches.map(({ id }) => id));
   // Only a search for dead jobs finds those that have moved to another tube.
   for (const searched of [!isAll && "all", deadLetters !== 0 && "dead"]) {
     if (!searched || searched === jobState) continue;
     const search = newSearch(name, searched, { ...filter, parent });
     await continueSearch(search, () => isWanted() && search.steps < MAX_STEPS, () => {});
     for (const job of search.matches) {
-      if (!isAll || job.tube !== name) states.add(job.death ? "dead" : job.state);
+      if (!isAll || !shown.has(job.id)) states.add(job.death ? "dead" : job.state);
     }
   }
   const records = hasHistory && jobState !== "finished" && !parent &&
@@ -32,20 +33,20 @@ export async function findOtherMatches(list, { body, error, header, group, paren
 }
 
 // `choose` shows the jobs in another state.
-export function otherMatches({ others, jobState }, choose) {
+export function otherMatches({ name, others, jobState }, choose) {
   const { states = [], records } = others ?? {};
   return [
     records && h(
       "section",
       { key: "records" },
       h("h3", {}, "Finished jobs"),
-      recordTable(records.jobs, `No finished job matches${records.more ? " so far" : ""}.`),
+      recordTable(name, records.jobs, `No finished job matches${records.more ? " so far" : ""}.`),
     ),
     states.length > 0 && h(
       "p",
       { key: "others", class: "buttons" },
       jobState !== "all" && `The state “${jobState}” hides jobs that match.`,
-      states.map((name) => button(`Show ${name} jobs`, () => choose(name), { key: name })),
+      states.map((key) => button(`Show ${key} jobs`, () => choose(key), { key })),
     ),
   ];
 }

@@ -12,6 +12,8 @@ export const MAX_LISTED = 1000;
 // The number of different errors that a search counts.
 const MAX_ERRORS = 5;
 
+export const isPattern = (name) => name.includes("*");
+
 export function bodyStart(job) {
   const task = job.body && describeTask(job.body, job.size_bytes > BODY_BYTES);
   return bodyExcerpt(task ? { body: task } : job);
@@ -69,10 +71,11 @@ function hasDiedBetween(job, from, before) {
   return (!from || time >= new Date(from)) && (!before || time < new Date(before));
 }
 
-export function describeSearch({ jobState, filter, isDone }) {
+export function describeSearch({ name, jobState, filter, isDone }) {
   const { body, error, header, group, parent, origin, from, before, kind } = filter;
   const parts = [
     jobState === "all" ? "jobs in any state" : `${jobState} jobs`,
+    isPattern(name) && `of all tubes that match ${name}`,
     kind && `with an error of the kind “${kind.title}”`,
     body && `with “${body}” in the body`,
     error && `with “${error}” in the error`,

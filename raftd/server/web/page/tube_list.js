@@ -5,6 +5,7 @@ import { spark } from "./charts.js";
 import { count, percent, plural, rate, roughSpan, shortSpan } from "./format.js";
 import { h } from "./h.js";
 import { countBuried, field, isPastEnd, mark, pager, quiet, table, tubeLink } from "./parts.js";
+import { isPattern } from "./search.js";
 import { isResultTube } from "./tasks.js";
 
 const TUBES_SHOWN = 50;
@@ -90,6 +91,8 @@ export function busiestTable(rows) {
   return [table({ caption: "Busiest tubes", columns, rows, key, empty }), quiet(LEGEND)];
 }
 
+const toPattern = (text) => (isPattern(text) ? text : `${text.trim()}*`);
+
 export function tubesView(initial = "") {
   if (HAVING.some(([key]) => key === initial)) {
     Object.assign(selection, { having: initial, pageStarts: [""] });
@@ -143,6 +146,7 @@ export function tubesView(initial = "") {
           }),
           summary?.queue && quiet(`${plural(summary.queue.tubes, "tube")} in total`),
         ),
+        h("p", {}, "Search the jobs and errors of ", tubeLink(toPattern(selection.contains)), "."),
         !summary?.tubes
           ? quiet("Loading …")
           : h("div", { class: "tubes" }, table({
