@@ -536,7 +536,7 @@ def test_peek_tubes_and_stats(raftd, queue, tube):
         for line in raftd("tubes").splitlines()
         if line.strip() and "─" not in line
     }
-    assert rows[tube][:-1] == ["1", "0", "0", "0", "0"]
+    assert rows[tube][:-1] == ["1", "0", "0", "0", "0", "0"]
     assert tube in [json.loads(line)["name"] for line in raftd("tubes", "--json").splitlines()]
     assert "ready           1\n" in raftd("stats", tube)
     assert "tube 'no-such-tube' does not exist" in get_error("stats", "no-such-tube")
@@ -613,7 +613,7 @@ def test_tables_do_not_truncate_long_names(raftd, queue, tube):
     name = tube.ljust(200, "x")
     queue.put(name, "body")
     rows = (line.split()[:-1] for line in raftd("tubes").splitlines())
-    assert [name, "1", "0", "0", "0", "0"] in rows
+    assert [name, "1", "0", "0", "0", "0", "0"] in rows
 
 
 def test_schedule_show_separates_names_from_values_and_replaces_control_characters(
