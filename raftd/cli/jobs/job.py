@@ -199,6 +199,8 @@ def jobs(
     if erase:
         if not has_condition or limit is not None:
             raise click.UsageError("--erase needs a condition, and cannot be combined with --limit")
+        if not all((conditions["headers"] or {}).values()):  # as from an unset shell variable
+            raise click.UsageError("--erase needs the value of each --header")
         count = erase_jobs(cluster.client, tube, state, conditions, dry_run)
         _print_count(cluster.client, tube, count)
         return

@@ -23,7 +23,7 @@ def erase_jobs(
     Nodes find headers themselves, also those of results. Other conditions need a search.
     """
     given = {name for name, value in conditions.items() if value} - {"newest_first"}
-    if given == {"headers"} and not state and all(conditions["headers"].values()):
+    if given == {"headers"} and not state:
         return client.erase(tube, headers=conditions["headers"], dry_run=dry_run)
     found = [client.find(tube, state=state or "", **conditions)]
     if not (state or conditions["outcome"]):

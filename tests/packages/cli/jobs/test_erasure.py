@@ -112,5 +112,7 @@ def test_erasure_needs_a_selection(raftd, queue, tube):
     for headers in {}, {"tenant": ""}:
         with pytest.raises(Refused, match="an erasure needs"):
             queue.erase(tube, headers=headers)
-    queue.put(tube, "", headers=ADA)
+    id = queue.put(tube, "", headers=ADA)
+    assert "needs the value" in raftd(f"jobs {tube} --header tenant= --erase", 2).stderr
+    assert queue.peek(id) is not None
     assert queue.erase(tube, headers=ADA, ids=[]) == 0
