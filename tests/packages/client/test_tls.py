@@ -215,7 +215,8 @@ def test_twisted_client_sends_intermediate_certificates(tmp_path):
     save(tmp_path, "node", new_node(root, "t", 1, [], 9))
     save(tmp_path, "me", new_client(intermediate, "t", "me", 9))
     append(tmp_path / "me.pem", intermediate.certificate.public_bytes(Encoding.PEM))
-    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=tmp_path / "ca.pem")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_verify_locations(tmp_path / "ca.pem")
     context.load_cert_chain(tmp_path / "node.pem", tmp_path / "node.key")
     context.verify_mode = ssl.CERT_REQUIRED
     incoming, outgoing, transport = ssl.MemoryBIO(), ssl.MemoryBIO(), StringTransport()

@@ -69,6 +69,7 @@ def test_signal_handler_can_log_while_a_message_is_being_logged():
     def run():
         sys.settrace(interrupt)
         log.info("interrupted")
+        sys.settrace(None)  # the interpreter can crash if a thread ends while it is traced
 
     thread = threading.Thread(target=run, daemon=True)
     thread.start()
