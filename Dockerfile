@@ -1,13 +1,9 @@
 # Runs a single node that stores data in /data. For three nodes, see conf/compose.yaml.
-ARG BASE=debian:trixie-slim
+ARG BASE=python:3.15-slim-trixie
 
-# Debian's Python is built with profile-guided optimization. Its standard library is precompiled,
-# which shortens startup on a read-only file system.
+# A precompiled standard library shortens startup on a read-only file system.
 FROM ${BASE} AS runtime
-RUN command -v python3 \
- || { apt-get update \
-   && apt-get install --yes --no-install-recommends python3-venv ca-certificates \
-   && rm -r /var/lib/apt/lists/*; }
+RUN python3 -m compileall -q -j 0 -x '/(tests?|site-packages)/' /usr/local/lib/python3.*/
 
 FROM runtime AS build
 # Optional packages for workers that use this image, such as `celery`.
@@ -23,7 +19,7 @@ COPY twisted_plugins twisted_plugins
 RUN python3 -m venv /opt/raftd \
  && /opt/raftd/bin/pip install --no-cache-dir ".${EXTRAS:+[$EXTRAS]}" \
  && /opt/raftd/bin/twistd --help > /dev/null \
- && /opt/raftd/bin/pip uninstall --yes --quiet setuptools pip
+ && /opt/raftd/bin/pip uninstall --yes --quiet pip
 
 FROM runtime
 RUN groupadd --gid 10001 raftd \

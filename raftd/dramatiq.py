@@ -5,8 +5,6 @@
 A queue is a tube, and a message is a job. Delayed messages wait in the queue, not in a worker.
 """
 
-from __future__ import annotations
-
 import time
 from collections import ChainMap
 from collections.abc import Iterable, Iterator

@@ -6,8 +6,6 @@ This module implements the hook in `raftd/work/integrations/tracker.py`, for ver
 Sentry's SDK.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AbstractContextManager, ExitStack
 from typing import TYPE_CHECKING, Any, cast

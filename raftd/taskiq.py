@@ -5,8 +5,6 @@
 A task is a job, and its labels are the options of the job.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -60,7 +58,6 @@ from raftd.client.brokers.support import (
 )
 from raftd.client.brokers.versions import check_imports
 from raftd.client.calls.attempts import TaskAttempt, Verdict, current_attempt, name_action
-from raftd.client.calls.base import T
 from raftd.client.calls.put_options import AllOptions
 
 with check_imports("taskiq"):
@@ -336,7 +333,7 @@ class _Outcome(TaskiqMiddleware):
             attempt.task_id = message.task_id
         return message
 
-    def on_error(
+    def on_error[T](
         self, message: TaskiqMessage, result: TaskiqResult[T], exception: BaseException
     ) -> None:
         if (attempt := _find_attempt()) is not None:
@@ -347,7 +344,7 @@ class _Outcome(TaskiqMiddleware):
             if isinstance(exception, NoResultError):
                 attempt.error = None  # the function has handled the error
 
-    def post_execute(self, message: TaskiqMessage, result: TaskiqResult[T]) -> None:
+    def post_execute[T](self, message: TaskiqMessage, result: TaskiqResult[T]) -> None:
         if (attempt := _find_attempt()) is None:
             return
         attempt.check_acknowledgement(result.execution_time)
@@ -375,7 +372,7 @@ class _Clients:
 
     def __init__(self, url: str | None) -> None:
         self._url = url
-        self._open: dict[_ClientKey, tuple[AsyncClient, AsyncGenerator[None, None]]] = {}
+        self._open: dict[_ClientKey, tuple[AsyncClient, AsyncGenerator[None]]] = {}
 
     async def get(self) -> AsyncClient:
         key = os.getpid(), asyncio.get_running_loop()
@@ -399,7 +396,7 @@ class _Clients:
             if pid == os.getpid() and loop.is_closed():
                 self._open.pop((pid, loop), None)
 
-    async def _keep_open(self, key: _ClientKey, client: AsyncClient) -> AsyncGenerator[None, None]:
+    async def _keep_open(self, key: _ClientKey, client: AsyncClient) -> AsyncGenerator[None]:
         """Close a client when this generator is closed, which `asyncio.run` does at its end."""
         try:
             yield
@@ -462,7 +459,7 @@ class RaftdBroker(AsyncBroker):
             attempt.error = None  # the retry publishes all messages again
             attempt.retry_id = id
 
-    async def listen(self) -> AsyncGenerator[AckableMessage, None]:
+    async def listen(self) -> AsyncGenerator[AckableMessage]:
         if not any(isinstance(middleware, _Outcome) for middleware in self.middlewares):
             self.add_middlewares(_Outcome())  # after a task, Taskiq calls the last middleware first
         client = await self._clients.get()
@@ -527,7 +524,7 @@ class RaftdResultBackend(AsyncResultBackend):
     async def shutdown(self) -> None:
         await self._clients.close()
 
-    async def set_result(self, task_id: str, result: TaskiqResult[T]) -> None:
+    async def set_result[T](self, task_id: str, result: TaskiqResult[T]) -> None:
         with record_errors(), name_action("store the result"):
             await self._set(f"result {task_id}", result.model_dump_json())
 
@@ -538,7 +535,7 @@ class RaftdResultBackend(AsyncResultBackend):
         except ResultGone:
             return True
 
-    async def get_result(self, task_id: str, with_logs: bool = False) -> TaskiqResult[T]:
+    async def get_result[T](self, task_id: str, with_logs: bool = False) -> TaskiqResult[T]:
         """Return the result of a task. Raises ResultGetError if it is not stored.
 
         If the result was evicted, the cause of that error is ResultGone. If the task's job has
@@ -558,11 +555,11 @@ class RaftdResultBackend(AsyncResultBackend):
             result.log = None
         return result
 
-    async def set_progress(self, task_id: str, progress: TaskProgress[T]) -> None:
+    async def set_progress[T](self, task_id: str, progress: TaskProgress[T]) -> None:
         with name_action("store the progress"):
             await self._set(f"progress {task_id}", progress.model_dump_json())
 
-    async def get_progress(self, task_id: str) -> TaskProgress[T] | None:
+    async def get_progress[T](self, task_id: str) -> TaskProgress[T] | None:
         data = await (await self._open_store()).get(f"progress {task_id}")
         return None if data is None else TaskProgress.model_validate_json(data)
 

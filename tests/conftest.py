@@ -6,8 +6,6 @@ code of this checkout. Property tests use the same examples in each run;
 `--hypothesis-profile=search` tries many new examples.
 """
 
-from __future__ import annotations
-
 import fcntl
 import gc
 import importlib.metadata

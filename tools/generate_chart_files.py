@@ -3,8 +3,6 @@
 `python -m tools.generate_chart_files` updates the policies in its schema, and the kustomize base.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -3,8 +3,6 @@
 `python -m tools.generate_clients` writes both files. A test checks that they are up to date.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

@@ -6,8 +6,6 @@ It replaces the lines between `<!-- comparison: NAME -->` and `<!-- end -->`. Ea
 depends on the results is generated, so that the other text is true for any run.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import textwrap

@@ -1,7 +1,5 @@
 """Generate the pages in `docs/reference` from the code: `python -m tools.generate_reference`."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import subprocess

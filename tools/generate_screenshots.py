@@ -3,8 +3,6 @@
 python -m tools.generate_screenshots
 """
 
-from __future__ import annotations
-
 import shutil
 
 import click

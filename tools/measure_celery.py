@@ -6,8 +6,6 @@ With `--slow-disk MS` as the first option, each fsync of the brokers takes MS mi
 Requires Celery 5.7, redis-server, rabbitmq-server and `pip install redis`.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -10,8 +10,6 @@ newer.
 The options shorten the run, to try the command. The tests reject the results of such a run.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -8,8 +8,6 @@ with ten open pages, divided by the number of updates. Put rates are medians wit
 measured in turns without and with ten pages.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import shutil

@@ -8,8 +8,6 @@ ordinary and `async def` functions, and the faster kind counts. DBOS calls its w
 which is faster than through its queue. Finally, this measures the memory of sleeping jobs.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

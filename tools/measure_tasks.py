@@ -7,8 +7,6 @@ by default, so the plain handler runs both without a policy and with the policy 
 ratios are medians of the rounds. On a busy machine, compare the CPU times.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -5,8 +5,6 @@ that leave the queue while it runs. raftd has three nodes, and Redis has one tha
 Requires redis-server and `pip install redis dramatiq huey rq`.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

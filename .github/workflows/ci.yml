@@ -55,4 +55,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
       - run: python3 -m tests.documents.quick_start serve twistd serve

@@ -1,10 +1,8 @@
 """A transactional outbox: a job is put if, and only if, its transaction commits."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass
-from typing import Any, ParamSpec
+from typing import Any
 from uuid import UUID, uuid4
 
 from asyncpg import Pool, Record
@@ -13,7 +11,6 @@ from asyncpg.pool import PoolConnectionProxy
 from raftd.client import AsyncClient, Refused
 from raftd.tasks import Task, TaskBody
 
-P = ParamSpec("P")
 log = logging.getLogger(__name__)
 
 
@@ -22,7 +19,7 @@ class Outbox:
     pool: Pool[Record]
     queue: AsyncClient
 
-    async def add(
+    async def add[**P](
         self,
         connection: PoolConnectionProxy[Record],
         task: Task[P, Any],

@@ -38,12 +38,12 @@ class Report(BaseModel):
 
 @dataclass
 class Resources:
-    pool: "asyncpg.Pool[asyncpg.Record]"
+    pool: asyncpg.Pool[asyncpg.Record]
     outbox: Outbox
 
 
 @asynccontextmanager
-async def open_resources() -> AsyncGenerator[Resources, None]:
+async def open_resources() -> AsyncGenerator[Resources]:
     """Each process enters this once. A wrong password stops a worker before it takes a job."""
     database = os.environ.get("DATABASE_URL", "postgresql:///shop")
     async with asyncpg.create_pool(database, min_size=1) as pool, AsyncClient(app.url) as queue:

@@ -1,7 +1,7 @@
 """The web application of the shop. It has no authentication."""
 
 from decimal import Decimal
-from typing import Annotated, TypeVar
+from typing import Annotated
 from uuid import UUID
 
 from asyncpg import CheckViolationError, UniqueViolationError
@@ -12,7 +12,6 @@ from shop import Order, Report, app, approval, build_report, charge, refund
 from raftd.client import NotFound, RaftdError
 from raftd.tasks import TaskStatus
 
-R = TypeVar("R")
 api = FastAPI(lifespan=app.lifespan)
 
 
@@ -23,7 +22,7 @@ async def report_queue_error(request: Request, error: RaftdError) -> JSONRespons
     return JSONResponse({"detail": f"the queue is unavailable: {type(error).__name__}"}, 503)
 
 
-def require_result(status: TaskStatus[R]) -> TaskStatus[R]:
+def require_result[R](status: TaskStatus[R]) -> TaskStatus[R]:
     if status.result_gone:
         raise HTTPException(410, status.error)
     return status

@@ -16,6 +16,7 @@ from sphinx import addnodes
 from sphinx.application import Sphinx
 from sphinx.environment import BuildEnvironment
 from sphinx.pycode import ModuleAnalyzer
+from sphinx.util import typing as sphinx_typing
 from sphinx.util.inspect import stringify_signature
 
 import raftd.client
@@ -82,6 +83,15 @@ def edit_signature(
         for key, parameter in inspect.signature(value).parameters.items()
     ]
     return stringify_signature(inspect.Signature(parameters), unqualified_typehints=True), None
+
+
+def restore_param_specs(
+    app: Sphinx, kind: str, name: str, value: Any, options: object, signature: str, result: str
+) -> tuple[str, str] | None:
+    """Autodoc shows a ParamSpec as if it were a type variable."""
+    edited = re.sub(r"\*(args|kwargs): [\w.~]*\bP\b", r"*\1: P.\1", signature or "")
+    edited = re.sub(r"\[\[[\w.~]*\bP\]", "[P", edited)
+    return (edited, result) if signature and edited != signature else None
 
 
 def find_public_name(
@@ -156,10 +166,13 @@ def simplify_for_terminal(app: Sphinx, document: nodes.document, name: str) -> N
 
 
 def setup(app: Sphinx) -> None:
+    # Sphinx takes type parameters for those of `typing` itself, and shows `Child[R]` as `Child`.
+    sphinx_typing.is_system_TypeVar = lambda _: False
     app.connect("builder-inited", prepare_tasks)
     app.connect("autodoc-skip-member", skip_member)
     app.connect("autodoc-process-docstring", edit_docstring)
     app.connect("autodoc-process-signature", edit_signature)
+    app.connect("autodoc-process-signature", restore_param_specs)
     app.connect("missing-reference", find_public_name)
     app.connect("doctree-read", add_labels)
     app.connect("source-read", link_to_labels)

@@ -33,7 +33,6 @@ html_copy_source = False
 markdown_bullet = "-"
 
 autodoc_default_options = {"members": True}
-autodoc_type_aliases = {"P": "P"}  # autodoc would show a ParamSpec as a type variable
 add_module_names = False
 python_use_unqualified_type_names = True
 python_maximum_signature_line_length = 80
@@ -43,7 +42,7 @@ default_role = "py:obj"
 nitpick_ignore_regex = [
     ("py:obj", ".*"),
     # Type variables, and the types of other packages. Any other type must have an entry.
-    ("py:class", r"(.*\.)?(P|R|T|State|_Decorator)|P\.(args|kwargs)"),
+    ("py:class", r"(.*\.)?(P|R|T|State|Lifespan|_Decorator)|P\.(args|kwargs)"),
     ("py:class", r"(collections|contextlib|datetime|msgspec|random|twisted|uuid)\..*|datetime"),
 ]
 

@@ -26,8 +26,6 @@ Read the files in this order:
 12. `settings.py`: applies the recommended settings, and warns of settings that can lose tasks.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 
 from raftd.client.brokers.versions import check_imports

@@ -4,14 +4,12 @@ The state of each task is a value in a `ResultStore`, which notifies its readers
 requests of a worker wait for the cluster, and those of other programs raise OperationalError.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from celery import exceptions, states
 from celery.app.task import Context
@@ -44,7 +42,6 @@ from raftd.protocol.connection.url_parameters import without_secrets
 
 log = logging.getLogger("raftd.celery")
 
-T = TypeVar("T")
 
 #: Minimum time in seconds for which a chord keeps its finished members. Unlike with Redis, later
 #: members do not extend that time.
@@ -133,7 +130,7 @@ class RaftdBackend(KeyValueStoreBackend):
 
     @as_operational_errors()
     @name_action("use the result backend")
-    def _persist(self, call: Callable[[], T]) -> T:
+    def _persist[T](self, call: Callable[[], T]) -> T:
         """Return the result of `call`. A task waits for the cluster."""
         return persist(self._client, call)
 
@@ -143,7 +140,7 @@ class RaftdBackend(KeyValueStoreBackend):
         try:
             ttl_s = None if found is None else float(found)
             check_ttl(ttl_s or None)
-        except (TypeError, ValueError, Refused):
+        except TypeError, ValueError, Refused:
             raise exceptions.ImproperlyConfigured(
                 f"invalid expiration time {found!r} for results: must be a non-negative number of "
                 "seconds, or a timedelta"

@@ -14,8 +14,6 @@ A chord whose sender fails can never complete. The sender then marks it as *aban
 members that it has sent remove their own result records.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable

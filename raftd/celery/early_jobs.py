@@ -9,8 +9,6 @@ The other pools run tasks in the main process. A task that starts early there co
 before the previous delete has been sent.
 """
 
-from __future__ import annotations
-
 import atexit
 import socket
 import struct

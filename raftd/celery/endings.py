@@ -6,8 +6,6 @@ its chords. If the job ends in such a way, the cluster links them to it, and a r
 link (`raftd/client/brokers/result_links.py`). The results after a chord are linked to its header.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from typing import Any, NamedTuple

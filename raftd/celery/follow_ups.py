@@ -5,8 +5,6 @@ has not started because the result backend is down. The pool never finishes a jo
 verdict with the task's result, and the worker's main process applies it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -14,7 +12,7 @@ from math import inf
 from mmap import mmap
 from time import monotonic
 from traceback import walk_tb
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from billiard.einfo import ExceptionInfo
 from celery import Task, signals, states
@@ -34,7 +32,7 @@ log = logging.getLogger("raftd.celery")
 
 #: Whether the task has failed, its exception or result, and its running time. A bare exception is
 #: one that Celery's tracer, which runs the task and handles its outcome, has not caught.
-TraceResult: TypeAlias = tuple[int, Any, float | None] | ExceptionInfo
+type TraceResult = tuple[int, Any, float | None] | ExceptionInfo
 #: The ids of the jobs whose tasks could not store a message or a result, as a hash table that the
 #: pool's processes share with the main process. A process that dies returns no verdict.
 _incomplete_jobs = memoryview(mmap(-1, 1 << 15)).cast("Q")

@@ -8,8 +8,6 @@ Before and during `get()`, Celery looks for failures in the earlier tasks of a w
 chord, that would take three round trips for each unfinished member, so their states are read ahead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
 from functools import wraps

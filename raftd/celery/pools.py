@@ -3,8 +3,6 @@
 Without an outcome, the task's job would stay reserved, and occupy a place in the prefetch.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

@@ -7,8 +7,6 @@ revoked tasks. Celery enables it only for the transports that it knows.
 A control message that the cluster rejects must neither stop a worker nor cost it other commands.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import suppress

@@ -4,8 +4,6 @@ Celery creates a request for each received task, and the pool reports to it thro
 run in the worker's main process: in the event loop with `prefork`, else in the task's thread.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any

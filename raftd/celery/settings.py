@@ -4,8 +4,6 @@
 that are added with `app.add_defaults` would instead precede those of `config_from_object`.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -9,8 +9,6 @@ Celery acknowledges a message without a reason. For the figures and errors of th
 outcome is therefore left in the channel as a *report*, which is sent with the acknowledgement.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from time import monotonic

@@ -5,8 +5,6 @@ cannot decode, although another version of the program may be able to. A message
 would stop each worker that receives it.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable

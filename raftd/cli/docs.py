@@ -1,7 +1,5 @@
 """`raftd docs`: the manual, which is installed with the package."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`raftd example`: the example files, which are installed with the package."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """The entry point: the `raftd` group, which lists all commands."""
 
-from __future__ import annotations
-
 import sys
 
 import click

@@ -23,8 +23,6 @@ Read the files in this order:
 5. `brokers/`: support for task frameworks.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING
 

@@ -13,8 +13,6 @@
 hello
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -30,7 +28,7 @@ from raftd.client.calls import tubes as tube_calls
 from raftd.client.calls import workers as worker_calls
 from raftd.client.calls.arguments import Body, Key, milliseconds
 from raftd.client.calls.attempts import RequestWait, TaskAttempt
-from raftd.client.calls.base import Call, Cursor, Page, T
+from raftd.client.calls.base import Call, Page
 from raftd.client.calls.erasure import PAUSE_S, ErasureScans
 from raftd.client.calls.put_options import (
     KeyedOptions,
@@ -237,7 +235,7 @@ class AsyncJob(JobHandle["AsyncClient"]):
     async def _apply(self, operation: o.Operation, wait: bool) -> None:
         await self._call(job_calls.change_reserved(self._reservation, operation, wait))
 
-    async def _call(self, call: Call[T]) -> T:
+    async def _call[T](self, call: Call[T]) -> T:
         return await self._client._call(call)
 
     async def __aenter__(self) -> Self:
@@ -595,8 +593,7 @@ class AsyncClient(AsyncDriver):
             except RaftdError:
                 if not jobs:
                     raise
-            # In Python 3.12, interrupting a traced comprehension skips the `except` clause.
-            return list(map(partial(AsyncJob, self), self._claim_reservations(jobs, wanted)))
+            return [AsyncJob(self, each) for each in self._claim_reservations(jobs, wanted)]
         except BaseException:
             if batch or jobs:  # the caller was interrupted
                 self._return_jobs(jobs + batch)
@@ -833,7 +830,7 @@ class AsyncClient(AsyncDriver):
         """Return the clients that hold jobs or wait for them in the tubes that you can read."""
         return self._paginate(worker_calls.workers, NO_WORKER)
 
-    async def _paginate(
+    async def _paginate[Cursor, T](
         self, read: Callable[[Cursor], Call[Page[T, Cursor]]], after: Cursor
     ) -> AsyncIterator[T]:
         last: Cursor | None = after

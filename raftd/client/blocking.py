@@ -16,8 +16,6 @@ Generated from `asynchronous.py` by `python -m tools.generate_clients`. Do not e
     another
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
@@ -33,7 +31,7 @@ from raftd.client.calls import tubes as tube_calls
 from raftd.client.calls import workers as worker_calls
 from raftd.client.calls.arguments import Body, Key, milliseconds
 from raftd.client.calls.attempts import RequestWait, TaskAttempt
-from raftd.client.calls.base import Call, Cursor, Page, T
+from raftd.client.calls.base import Call, Page
 from raftd.client.calls.erasure import PAUSE_S, ErasureScans
 from raftd.client.calls.put_options import (
     KeyedOptions,
@@ -238,7 +236,7 @@ class Job(JobHandle["Client"]):
     def _apply(self, operation: o.Operation, wait: bool) -> None:
         self._call(job_calls.change_reserved(self._reservation, operation, wait))
 
-    def _call(self, call: Call[T]) -> T:
+    def _call[T](self, call: Call[T]) -> T:
         return self._client._call(call)
 
     def __enter__(self) -> Self:
@@ -593,8 +591,7 @@ class Client(ThreadDriver):
             except RaftdError:
                 if not jobs:
                     raise
-            # In Python 3.12, interrupting a traced comprehension skips the `except` clause.
-            return list(map(partial(Job, self), self._claim_reservations(jobs, wanted)))
+            return [Job(self, each) for each in self._claim_reservations(jobs, wanted)]
         except BaseException:
             if batch or jobs:  # the caller was interrupted
                 self._return_jobs(jobs + batch)
@@ -831,7 +828,7 @@ class Client(ThreadDriver):
         """Return the clients that hold jobs or wait for them in the tubes that you can read."""
         return self._paginate(worker_calls.workers, NO_WORKER)
 
-    def _paginate(
+    def _paginate[Cursor, T](
         self, read: Callable[[Cursor], Call[Page[T, Cursor]]], after: Cursor
     ) -> Iterator[T]:
         last: Cursor | None = after

@@ -17,8 +17,6 @@ Traceback (most recent call last):
 SystemExit: 0
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -35,7 +33,7 @@ from raftd.client.calls import tubes as tube_calls
 from raftd.client.calls import workers as worker_calls
 from raftd.client.calls.arguments import Body, Key, milliseconds
 from raftd.client.calls.attempts import RequestWait, TaskAttempt
-from raftd.client.calls.base import Call, Cursor, Page, T
+from raftd.client.calls.base import Call, Page
 from raftd.client.calls.erasure import PAUSE_S, ErasureScans
 from raftd.client.calls.put_options import (
     KeyedOptions,
@@ -249,7 +247,7 @@ class TwistedJob(JobHandle["TwistedClient"]):
     def _apply(self, operation: o.Operation, wait: bool) -> Deferred[None]:
         return self._call(job_calls.change_reserved(self._reservation, operation, wait))
 
-    def _call(self, call: Call[T]) -> Deferred[T]:
+    def _call[T](self, call: Call[T]) -> Deferred[T]:
         return self._client._call(call)
 
     async def __aenter__(self) -> Self:
@@ -619,8 +617,7 @@ class TwistedClient(TwistedDriver):
             except RaftdError:
                 if not jobs:
                     raise
-            # In Python 3.12, interrupting a traced comprehension skips the `except` clause.
-            return list(map(partial(TwistedJob, self), self._claim_reservations(jobs, wanted)))
+            return [TwistedJob(self, each) for each in self._claim_reservations(jobs, wanted)]
         except BaseException:
             if batch or jobs:  # the caller was interrupted
                 self._return_jobs(jobs + batch)
@@ -862,7 +859,7 @@ class TwistedClient(TwistedDriver):
         return self._paginate(worker_calls.workers, NO_WORKER)
 
     @as_deferred_list
-    async def _paginate(
+    async def _paginate[Cursor, T](
         self, read: Callable[[Cursor], Call[Page[T, Cursor]]], after: Cursor
     ) -> AsyncIterator[T]:
         last: Cursor | None = after

@@ -1,7 +1,5 @@
 """Client exceptions. The exception type indicates whether the request took effect."""
 
-from __future__ import annotations
-
 import builtins
 
 from raftd.common.errors import RaftdError as RaftdError  # the base class of all errors

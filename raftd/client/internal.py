@@ -10,8 +10,6 @@ loop. Callbacks run in the client's thread, and must not block.
 A subclass of a job can also override `_call` and `_sleep`, through which the job does all waiting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -22,12 +20,12 @@ from msgspec.structs import replace
 
 from raftd.client.blocking import Jobs
 from raftd.client.calls import jobs as job_calls
-from raftd.client.calls.base import Call, T, T_co
+from raftd.client.calls.base import Call
 from raftd.client.core.core import Core
 from raftd.client.core.pending_requests import FLUSH, Done, ignore
 from raftd.client.core.reservations import Reservation, Subscription
 from raftd.client.drivers.base import Driver, Submissions
-from raftd.client.drivers.handles import ClientT, JobHandle
+from raftd.client.drivers.handles import JobHandle
 from raftd.client.errors import RaftdError
 from raftd.client.results import JobInfo
 from raftd.protocol.connection.url import HostPort
@@ -52,16 +50,16 @@ SessionKey = tuple[bytes, int]
 # -- calls --------------------------------------------------------------------------------------
 
 
-def call(client: Client, call: Call[T], timeout_s: float | None = None) -> T:
+def call[T](client: Client, call: Call[T], timeout_s: float | None = None) -> T:
     """Return the result of a call. `timeout_s` replaces the client's timeout."""
     return client._call(with_timeout(client, call, timeout_s))
 
 
-def call_async(client: AsyncClient, call: Call[T]) -> Awaitable[T]:
+def call_async[T](client: AsyncClient, call: Call[T]) -> Awaitable[T]:
     return client._call(call)
 
 
-def call_all(calls: list[tuple[Client, Call[T]]]) -> list[T | RaftdError]:
+def call_all[T](calls: list[tuple[Client, Call[T]]]) -> list[T | RaftdError]:
     """Send calls without waiting for each other. Return the result or the error of each."""
     replies: list[SimpleQueue[object]] = []
     for client, each in calls:
@@ -70,7 +68,7 @@ def call_all(calls: list[tuple[Client, Call[T]]]) -> list[T | RaftdError]:
     return [each.to_outcome(reply.get()) for (_, each), reply in zip(calls, replies, strict=True)]
 
 
-def with_timeout(client: Driver, call: Call[T], timeout_s: float | None) -> Call[T]:
+def with_timeout[T](client: Driver, call: Call[T], timeout_s: float | None) -> Call[T]:
     """Return a call for which `timeout_s`, unless it is None, replaces the client's timeout."""
     if timeout_s is None or call.wait_s is None:
         return call
@@ -100,7 +98,7 @@ def discard_reply(client: Driver, call: Call[object], reply: object) -> None:
     client._invoke(client._discard_reply, call, reply)
 
 
-def create_queue(client: Client) -> SimpleQueue[T]:
+def create_queue[T](client: Client) -> SimpleQueue[T]:
     """Return a queue in which a thread can wait for callbacks, even if gevent is in use."""
     return client._new_queue()
 
@@ -193,20 +191,20 @@ def set_failure_listener(client: Driver, on_failure: Callable[[Reservation], obj
 # -- jobs ---------------------------------------------------------------------------------------
 
 
-class ChangeableJob(Protocol[T_co]):
+class ChangeableJob[T](Protocol):
     """A reserved job whose changes return None, or an awaitable for the asyncio client."""
 
     @property
     def key(self) -> tuple[int, int]: ...
-    def _apply(self, operation: Operation, wait: bool) -> T_co: ...
+    def _apply(self, operation: Operation, wait: bool) -> T: ...
 
 
-def apply(job: ChangeableJob[T], operation: Operation, *, wait: bool) -> T:
+def apply[T](job: ChangeableJob[T], operation: Operation, *, wait: bool) -> T:
     """Finish a job with an operation for which it has no method."""
     return job._apply(operation, wait)
 
 
-def call_for_job(job: AsyncJob, call: Call[T]) -> Awaitable[T]:
+def call_for_job[T](job: AsyncJob, call: Call[T]) -> Awaitable[T]:
     """Send a call with the client of a job. In a worker, that is not an `AsyncClient`."""
     return job._call(call)
 
@@ -236,7 +234,7 @@ def release_if_held(job: JobHandle[Driver]) -> None:
     job._client._release_if_held(job._reservation)
 
 
-def find_client(job: JobHandle[ClientT]) -> ClientT:
+def find_client[ClientT: Driver](job: JobHandle[ClientT]) -> ClientT:
     return job._client
 
 

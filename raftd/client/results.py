@@ -1,10 +1,8 @@
 """The values that client methods return. Times are in seconds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import UTC, datetime
-from typing import Any, Generic, Literal, NamedTuple, TypeVar, cast
+from typing import Any, Literal, NamedTuple, cast
 
 import msgspec
 
@@ -14,10 +12,8 @@ from raftd.protocol.wire.client import BlockReason, WaitReason
 from raftd.protocol.wire.schedule_document import ScheduleState
 from raftd.protocol.wire.worker_document import WorkerDocument
 
-T = TypeVar("T")
 
-
-class _Alias(Generic[T]):
+class _Alias[T]:
     """A read-only alias for an attribute."""
 
     def __init__(self, name: str) -> None:
@@ -165,7 +161,7 @@ class FailedAttempt(msgspec.Struct, frozen=True):
     error: str
 
 
-class StepValues(list[T]):
+class StepValues[T](list[T]):
     """The values that a step has stored, as a list.
 
     Pass `after` to the next read, which then returns only later values. With `has_ended`, the job

@@ -1,7 +1,5 @@
 """Durations, and the delays between connection attempts."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from random import Random
 

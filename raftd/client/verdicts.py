@@ -3,8 +3,6 @@
 Programs import them from `raftd.work`, because `raftd.client.Retry` configures reconnection.
 """
 
-from __future__ import annotations
-
 import signal
 from functools import partial
 from traceback import walk_tb

@@ -1,7 +1,5 @@
 """Listener addresses: HOST:PORT, with brackets around an IPv6 address."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
 #: With `auto_membership`, a node id modulo this number is the node's slot: its key in `nodes`.

@@ -1,7 +1,5 @@
 """The interfaces of real and simulated clocks, of their timers, and of the reactor."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol
 

@@ -1,7 +1,5 @@
 """Table width in command output."""
 
-from __future__ import annotations
-
 from rich.console import Console
 
 _MIN_COLUMNS = 120

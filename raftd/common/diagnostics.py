@@ -1,7 +1,5 @@
 """Error messages, warnings and exit statuses of all commands."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

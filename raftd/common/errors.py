@@ -1,7 +1,5 @@
 """Shared exceptions."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec

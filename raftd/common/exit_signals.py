@@ -4,8 +4,6 @@ SIGINT (Ctrl-C), SIGTERM and SIGHUP raise SystemExit with status 128 plus the si
 `finally` blocks run and stop any child processes.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Histograms for metrics."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import accumulate

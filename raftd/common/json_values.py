@@ -3,8 +3,6 @@
 It converts a value, for example a time to a string, but raises an error instead of losing one.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import re
@@ -53,7 +51,7 @@ def _is_surely_finite(value: object) -> bool:
     """Return whether a value has neither infinity nor NaN. This is faster than `list_parts`."""
     try:
         return not _NOT_FINITE.search(msgspec.msgpack.encode(value))
-    except (TypeError, OverflowError):
+    except TypeError, OverflowError:
         return False
 
 

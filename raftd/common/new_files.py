@@ -1,7 +1,5 @@
 """Create files without overwriting existing ones."""
 
-from __future__ import annotations
-
 import os
 
 from raftd.common.errors import CommandRefused

@@ -1,7 +1,5 @@
 """Log messages from modules that perform no I/O."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -1,7 +1,5 @@
 """Types of the command-line options that take a number."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Password and token hashing."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import secrets

@@ -1,7 +1,5 @@
 """The progress of a long task, and ids, durations, commands and untrusted text in messages."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Read files up to a size limit, and text in the encodings and line endings of common editors."""
 
-from __future__ import annotations
-
 import codecs
 from collections.abc import Iterator
 from io import BytesIO, TextIOWrapper

@@ -5,8 +5,6 @@ As in YAML 1.1, boolean fields also accept `yes`, `no`, `on` and `off`, and numb
 underscores.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 
@@ -89,7 +87,7 @@ def _compose(text: str) -> yaml.Node | None:
     """Return the root node of a YAML document, or None if it is empty."""
     try:
         return yaml.compose(text, _Loader)
-    except (OverflowError, ValueError):  # PyYAML passes escape sequences to chr() unchecked
+    except OverflowError, ValueError:  # PyYAML passes escape sequences to chr() unchecked
         raise ValueError(f"an escape sequence is out of range: {_ESCAPE_ADVICE}") from None
 
 

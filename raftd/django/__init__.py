@@ -16,8 +16,6 @@ task. `task_results.py` defines the stored data, which `backend.py` and `worker.
 `deferred_result.py` stands for a task that waits for its transaction to commit.
 """
 
-from __future__ import annotations
-
 from raftd.client.brokers.versions import check_imports
 
 with check_imports("django"):

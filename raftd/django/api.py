@@ -1,7 +1,5 @@
 """The names of `django.tasks`, or before Django 6, of the package `django-tasks`."""
 
-from __future__ import annotations
-
 import django
 
 IS_BUILT_IN = django.VERSION >= (6,)

@@ -1,7 +1,5 @@
 """The Django application that provides the management command."""
 
-from __future__ import annotations
-
 from django.apps import AppConfig
 
 

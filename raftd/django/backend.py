@@ -1,7 +1,5 @@
 """The backend, which enqueues tasks and reads their results."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -154,7 +152,7 @@ class RaftdBackend(BaseTaskBackend):
         """Return why a job has ended without success, if the cluster remembers it."""
         try:
             return _ENDINGS.get(self.client.wait(job_id, 0).outcome)
-        except (Refused, TimedOut):
+        except Refused, TimedOut:
             return None
 
     def check(self, **kwargs: object) -> Iterator[checks.CheckMessage]:

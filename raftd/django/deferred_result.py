@@ -1,7 +1,5 @@
 """The result of a task that is enqueued in a database transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import fields
 from typing import Any

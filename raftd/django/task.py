@@ -1,7 +1,5 @@
 """Django's task and context, extended with the features of a job."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Self

@@ -3,13 +3,11 @@
 Times are Unix timestamps.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import time
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from django.conf import settings
@@ -20,7 +18,6 @@ from raftd.client.errors import is_built_in_error
 from raftd.django.api import Task, TaskError, TaskResult, TaskResultStatus
 from raftd.django.task import RaftdTask
 
-T = TypeVar("T")
 #: The errors of tasks that are dead for another reason than a failed attempt.
 _DEATHS = {"expired": "the task has expired", "overflow": "the task was dropped from a full tube"}
 
@@ -146,7 +143,7 @@ def encode(value: TaskCall | TaskRecord) -> bytes:
     return json.dumps(value, default=msgspec.structs.asdict, separators=(",", ":")).encode()
 
 
-def decode(data: bytes, kind: type[T]) -> T:
+def decode[T](data: bytes, kind: type[T]) -> T:
     """Decode a `TaskCall` or a `TaskRecord`. Raises ValueError."""
     try:
         return msgspec.convert(json.loads(data), kind)

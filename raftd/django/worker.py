@@ -1,7 +1,5 @@
 """The handlers that run the task in a job."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -18,8 +18,6 @@ Read the files in this order:
 7. `transport.py`: the connection, and the wait for messages.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from importlib.util import find_spec
 

@@ -1,7 +1,5 @@
 """The transport's part of `Producer.batch`, which kombu has from version 5.7."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kombu.transport import virtual

@@ -1,7 +1,5 @@
 """The bindings of an exchange, and the report of those that the user may not read."""
 
-from __future__ import annotations
-
 import logging
 from functools import lru_cache
 

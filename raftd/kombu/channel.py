@@ -4,8 +4,6 @@ kombu's virtual channel polls its queues. This class replaces that with one subs
 each acknowledgement or rejection of a message to a change of the message's job.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import suppress

@@ -4,8 +4,6 @@ A Celery worker sends events from its main loop. While that loop waits for the c
 enforces time limits nor reads the results of its pool, and it then buries tasks that ended in time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftd.client import Client, internal

@@ -1,7 +1,5 @@
 """Conversion of a kombu message to the body and the options of a job."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from datetime import UTC, datetime

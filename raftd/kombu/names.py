@@ -1,7 +1,5 @@
 """Tube names for queues and bindings."""
 
-from __future__ import annotations
-
 import re
 
 from raftd.client import Refused

@@ -5,8 +5,6 @@ declares them again. A program can declare on one connection and publish on anot
 connections with the same URLs share their routes. A forked process inherits them.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from threading import Lock

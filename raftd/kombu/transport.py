@@ -1,7 +1,5 @@
 """The transport, which connects to the cluster and waits for messages."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -1,7 +1,5 @@
 """A local cluster that uses TLS with newly generated certificates."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The runs of `raftd sim`: seeds in parallel, replays of plans, and mutants."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ Each runs in its own thread with its own client. An unanswered put or delete may
 effect, so it is recorded separately.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import threading

@@ -1,7 +1,5 @@
 """Results of administrative requests: codes for programs and messages for users."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 import msgspec

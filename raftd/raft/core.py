@@ -16,8 +16,6 @@ messages before concluding that the leader has failed.
 PreVote and CheckQuorum are always enabled. R numbers refer to `docs/reference/rules.md`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from random import Random
 

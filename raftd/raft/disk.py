@@ -8,8 +8,6 @@ A full follower refuses every AppendEntries with a hint that the logs match. The
 it only heartbeats, and resumes when one of them succeeds. Leaders of all versions do so.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 #: With more free space beyond the reserve, entries are not counted. This exceeds the size of all

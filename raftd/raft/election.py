@@ -13,8 +13,6 @@ none remains long when the disks recover. Instead, a node that is storing a term
 starts nor supports another election, and a candidate counts votes until the next term begins (R39).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -1,7 +1,5 @@
 """Entries and snapshots that a follower receives from its leader."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from raftd.raft.membership import is_valid_sequence

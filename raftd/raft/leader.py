@@ -1,7 +1,5 @@
 """The leader role: proposals, heartbeats, commits and reads."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Leadership transfer (R32): on request, or because of the leader's disk space or state."""
 
-from __future__ import annotations
-
 from raftd.raft.admin_results import AdminOutcome, AdminRefused
 from raftd.raft.membership import format_nodes
 from raftd.raft.messages import TimeoutNow

@@ -15,8 +15,6 @@ follower. Terms never decrease in the log, so one pair of numbers per term is en
 terms of all entries.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Sequence

@@ -16,8 +16,6 @@ and a fast clock can be ahead of the leader's. In both cases the estimate does n
 leader's clock has passed it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 

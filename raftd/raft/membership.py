@@ -7,8 +7,6 @@ new voters. Learners receive the log but do not vote (R26). Otherwise a new node
 would enlarge the quorum, and could block commits until it has caught up.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

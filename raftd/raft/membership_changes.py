@@ -1,7 +1,5 @@
 """The leader's changes of the membership: when they are allowed, and their automatic steps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial

@@ -5,8 +5,6 @@ sender is known from the connection and is not part of a message. Every message 
 term. The exceptions are a PreVote and a reply that grants it, which carry the proposed term.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import IntEnum
 

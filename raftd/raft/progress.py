@@ -18,8 +18,6 @@ A follower whose disk is full stays in PROBE, and is offered each snapshot that 
 A follower whose state has diverged stays in SNAPSHOT until it reports that it has been rebuilt.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from enum import Enum
 

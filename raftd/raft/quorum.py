@@ -6,8 +6,6 @@ majority of the old voters, which could elect a second leader in the same term. 
 in `election.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from itertools import repeat
 

@@ -1,7 +1,5 @@
 """The interface between `Raft` and its caller: batches of effects."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 import msgspec

@@ -1,7 +1,5 @@
 """Replication from the leader to its followers, using AppendEntries and InstallSnapshot."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from raftd.raft.messages import (

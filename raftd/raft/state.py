@@ -1,7 +1,5 @@
 """Node state shared by the election, follower and leader code."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

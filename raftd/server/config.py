@@ -3,14 +3,12 @@
 Each error is a single line that names the key and the problem.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket
 from collections.abc import Callable, Iterator
 from enum import StrEnum
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 
@@ -29,7 +27,6 @@ SESSION_TIMEOUT_MAX_MS = 3_600_000
 #: Minimum for `snapshot_log_bytes`, in bytes.
 SNAPSHOT_LOG_MIN_BYTES = 1 << 20
 
-_T = TypeVar("_T")
 
 #: The largest integer that MessagePack can encode.
 _MAX_NODE_ID = (1 << 64) - 1
@@ -391,7 +388,7 @@ def _describe_types(match: re.Match[str]) -> str:
     return " or ".join(_TYPES.get(name, name) for name in match[1].split(" | "))
 
 
-def _convert(raw: object, kind: type[_T], parent: str) -> _T:
+def _convert[T](raw: object, kind: type[T], parent: str) -> T:
     """Convert `raw` to `kind`. Raises ConfigError, with `parent` prefixed to the invalid key."""
     raw = convert_scalars(raw, kind)
     try:

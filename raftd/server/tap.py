@@ -1,7 +1,5 @@
 """Options and service construction for `twistd raftd` and `raftd serve`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

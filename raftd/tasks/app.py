@@ -3,8 +3,6 @@
 # An `async def` function is also an ordinary callable, so the order of the overloads decides.
 # mypy: disable-error-code="overload-overlap"
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager as AsyncManager
@@ -12,7 +10,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, null
 from functools import cached_property
 from itertools import islice
 from types import MappingProxyType
-from typing import Any, Generic, Protocol, TypeVar, Unpack, cast, overload
+from typing import Any, Protocol, Unpack, cast, overload
 
 from raftd.client import Client, Duration, JobInfo
 from raftd.tasks.clients import SharedClients
@@ -28,12 +26,10 @@ from raftd.tasks.handler import AppContext
 from raftd.tasks.initial_policy import InitialPolicy
 from raftd.tasks.middleware import Middleware
 from raftd.tasks.puts import Batch
-from raftd.tasks.task import AsyncTask, Conditions, P, R, SyncTask, Task
+from raftd.tasks.task import AsyncTask, Conditions, SyncTask, Task
 from raftd.work.options import JobFunction, is_async, log
 from raftd.work.startup.application import WorkerApplication
 from raftd.work.startup.lifespans import Lifespan, Lifespans, create_manager
-
-State = TypeVar("State")
 
 #: The names that are valid both for a tube and for a schedule.
 _NAME = re.compile(r"\w[\w.-]{0,98}", re.ASCII)
@@ -41,9 +37,11 @@ _NAME = re.compile(r"\w[\w.-]{0,98}", re.ASCII)
 
 class _Decorator(Protocol):
     @overload
-    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncTask[P, R]: ...
+    def __call__[**P, R](
+        self, function: Callable[P, Coroutine[Any, Any, R]], /
+    ) -> AsyncTask[P, R]: ...
     @overload
-    def __call__(self, function: Callable[P, R], /) -> SyncTask[P, R]: ...
+    def __call__[**P, R](self, function: Callable[P, R], /) -> SyncTask[P, R]: ...
 
 
 class _Tasks(dict[str, Task[..., Any]]):
@@ -58,7 +56,7 @@ class _Tasks(dict[str, Task[..., Any]]):
         return task
 
 
-class App(WorkerApplication, Generic[State]):
+class App[State](WorkerApplication):
     """A set of tasks, whose tubes start with `name` and a period. Run it with `raftd work`.
 
     `lifespan` returns a context manager, which can be asynchronous. Each worker process enters it
@@ -114,9 +112,9 @@ class App(WorkerApplication, Generic[State]):
     # -- tasks --------------------------------------------------------------------------------
 
     @overload
-    def task(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncTask[P, R]: ...
+    def task[**P, R](self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncTask[P, R]: ...
     @overload
-    def task(self, function: Callable[P, R], /) -> SyncTask[P, R]: ...
+    def task[**P, R](self, function: Callable[P, R], /) -> SyncTask[P, R]: ...
     @overload
     def task(self, /, **options: Unpack[TaskOptions]) -> _Decorator: ...
     def task(self, function: Any = None, /, **options: Unpack[TaskOptions]) -> Any:

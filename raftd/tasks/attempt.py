@@ -1,7 +1,5 @@
 """The running task: its job, the jobs that it puts on success, and the failure that it handles."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar

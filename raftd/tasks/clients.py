@@ -1,7 +1,5 @@
 """The clients of an application: one for each process, and one for each event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncGenerator
@@ -13,7 +11,7 @@ from raftd.work.startup.application import WorkerApplication
 #: The event loop, the URL, the timeout, and the current values of $RAFTD_URL and $RAFTD_TOKEN.
 _Key = tuple[asyncio.AbstractEventLoop, str | None, Duration | None, str | None, str | None]
 
-_open: dict[_Key, tuple[AsyncClient, AsyncGenerator[None, None]]] = {}
+_open: dict[_Key, tuple[AsyncClient, AsyncGenerator[None]]] = {}
 
 
 class SharedClients:
@@ -43,7 +41,7 @@ class SharedClients:
         return _open[key][0]
 
 
-async def _close_at_shutdown(key: _Key, client: AsyncClient) -> AsyncGenerator[None, None]:
+async def _close_at_shutdown(key: _Key, client: AsyncClient) -> AsyncGenerator[None]:
     """A loop has no shutdown hook, but `asyncio.run` closes its unfinished generators."""
     try:
         yield

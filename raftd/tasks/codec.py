@@ -1,15 +1,13 @@
 """Convert the arguments and the result of a function to JSON and back, by its annotations."""
 
-from __future__ import annotations
-
 import builtins
 import inspect
 import re
-import sys
+from annotationlib import Format
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import cached_property, lru_cache, partial
 from types import FunctionType, NoneType, SimpleNamespace
-from typing import Any, Generic, TypeVar, cast, get_args, get_origin, get_type_hints
+from typing import Any, cast, get_args, get_origin, get_type_hints
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -24,8 +22,6 @@ from raftd.tasks.values.converter import Converter, find_converter
 from raftd.tasks.values.hints import NoJsonForm, bind
 from raftd.work import DeadLetter
 from raftd.work.outcome import FunctionAttempt, check_value
-
-R = TypeVar("R")
 
 _NEEDS_TYPES = (
     "a task needs its types at run time, so define or import this name at the top level of the "
@@ -43,11 +39,7 @@ _result_converters = WeakKeyDictionary[FunctionType, dict[type, Converter]]()
 
 def _read_signature(function: Callable[..., object]) -> inspect.Signature:
     """Return the signature of a function whose annotations can name classes that follow it."""
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        return inspect.signature(function, annotation_format=Format.FORWARDREF)
-    return inspect.signature(function)
+    return inspect.signature(function, annotation_format=Format.FORWARDREF)
 
 
 def _resolve(function: Any, annotation: object) -> Converter:
@@ -100,7 +92,7 @@ def _describe_without_input(error: Exception) -> str:
     return _QUOTED_VALUE.sub(r"\1", text)
 
 
-class CallCodec(Generic[R]):
+class CallCodec[R]:
     """The JSON forms of the calls of `function`, the task of `tube`."""
 
     def __init__(self, tube: str, function: Callable[..., object]) -> None:

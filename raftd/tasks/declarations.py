@@ -7,8 +7,6 @@ A worker of another version can start later and end sooner, as in a deployment t
 newest of the running workers therefore keeps comparing them.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator, Sequence
@@ -231,7 +229,7 @@ def update(client: Client, tasks: list[Declaration]) -> None:
     while (changes := find_changes(client, tasks)).policies or changes.schedules:
         try:
             changes.write(client)
-        except (Conflict, OutcomeUnknown):
+        except Conflict, OutcomeUnknown:
             if changes == rejected:  # no other worker has written, so another try cannot help
                 raise
             rejected = changes

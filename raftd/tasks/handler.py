@@ -9,8 +9,6 @@ From the outside in, a job passes through these layers:
    waits between its steps, the middleware sees a normal end, and `_handle` then suspends the job.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

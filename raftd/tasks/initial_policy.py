@@ -1,7 +1,5 @@
 """Store the policy of a task with its first put, which can precede the first worker."""
 
-from __future__ import annotations
-
 from functools import partial
 from weakref import WeakSet
 

@@ -1,12 +1,10 @@
 """A call of a task, as its caller sees it: the state and the result of one job."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, Literal, TypeVar, overload
+from typing import Any, Literal, overload
 
 from msgspec import Raw
 
@@ -28,8 +26,6 @@ from raftd.tasks.codec import CallCodec
 from raftd.tasks.values.converter import find_converter
 from raftd.tasks.values.hints import NoJsonForm
 
-R = TypeVar("R")
-T = TypeVar("T")
 TaskState = Literal["open", "waiting", "running", "done", "dead", "cancelled", "expired", "removed"]
 
 #: Seconds for reading the outcome of a job that has ended. Only an outage delays the reply.
@@ -52,7 +48,7 @@ class TaskFailed(RaftdError):
 
 
 @dataclass(frozen=True)
-class TaskStatus(Generic[R]):
+class TaskStatus[R]:
     """The state of a job. A web framework can return it as JSON.
 
     `state` is `open` for a parent that is not closed, `waiting`, `running`, or an outcome: `done`,
@@ -89,7 +85,7 @@ class _StatusWithoutResult(TaskStatus[Any]):
         return f"<status of a job that is done, but {self.error}>"
 
 
-class TaskJob(Generic[R]):
+class TaskJob[R]:
     """A job of a task, with the ID `id`. Each method has a blocking twin that ends in `_sync`.
 
     The methods raise NotFound if the job is unknown or belongs to another task, so the ID can come
@@ -171,7 +167,7 @@ class TaskJob(Generic[R]):
         return job
 
     @overload
-    async def read(
+    async def read[T](
         self, name: str, kind: type[T], *, after: int = 0, timeout: Duration | None = 0
     ) -> StepValues[T]: ...
     @overload
@@ -193,7 +189,7 @@ class TaskJob(Generic[R]):
         return decode(await client.read_step(self.id, name, after=after, timeout=timeout))
 
     @overload
-    def read_sync(
+    def read_sync[T](
         self, name: str, kind: type[T], *, after: int = 0, timeout: Duration | None = 0
     ) -> StepValues[T]: ...
     @overload

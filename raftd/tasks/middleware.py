@@ -1,7 +1,5 @@
 """Middleware: the context managers that an application enters around each job."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager

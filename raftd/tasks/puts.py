@@ -1,7 +1,5 @@
 """The put of one call of a task, and the blocks that collect such puts until they succeed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextvars import ContextVar

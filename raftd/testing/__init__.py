@@ -18,8 +18,6 @@ Read `local_cluster.py` first. `node_stats.py` queries a node. `scratch_node.py`
 `job_runs.py` implement the functions for tests, and `plugin.py` the fixture.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING
 

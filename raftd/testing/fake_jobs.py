@@ -1,7 +1,5 @@
 """Jobs without a cluster, for calling a worker function directly."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from itertools import count
@@ -13,7 +11,7 @@ from raftd.client.asynchronous import AsyncJob
 from raftd.client.blocking import Job
 from raftd.client.calls import arguments
 from raftd.client.calls.arguments import Body
-from raftd.client.calls.base import Call, T
+from raftd.client.calls.base import Call
 from raftd.client.calls.puts import PRIORITY, TTR_MS
 from raftd.client.core.reservations import Reservation, lost_reservation
 from raftd.client.errors import Refused, ResultGone
@@ -172,14 +170,14 @@ class _Fake:
 class FakeJob(_Fake, Job):
     """A `Job` that records how it was finished. Create it with `make_job`."""
 
-    def _call(self, call: Call[T]) -> T:
+    def _call[T](self, call: Call[T]) -> T:
         return cast(T, self._recorder.apply(call))
 
 
 class FakeAsyncJob(_Fake, AsyncJob):
     """An `AsyncJob` with the members of `FakeJob`. Create it with `make_async_job`."""
 
-    async def _call(self, call: Call[T]) -> T:
+    async def _call[T](self, call: Call[T]) -> T:
         return cast(T, self._recorder.apply(call))
 
 

@@ -1,7 +1,5 @@
 """Run the ready jobs of a tube or an application in the thread of a test."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import logging
@@ -22,7 +20,7 @@ import msgspec
 from raftd.client import JobInfo, NotFound, internal
 from raftd.client.blocking import Client, Job
 from raftd.client.calls.attempts import current_attempt
-from raftd.client.calls.base import Call, T
+from raftd.client.calls.base import Call
 from raftd.client.verdicts import VERDICTS
 from raftd.common.errors import RaftdError
 from raftd.common.limits import MIN_ENDLESS_PAUSE_MS
@@ -74,7 +72,7 @@ class _ObservedJob(Job):
 
     outcome: OutcomeName | None = None
 
-    def _call(self, call: Call[T]) -> T:
+    def _call[T](self, call: Call[T]) -> T:
         result = super()._call(call)
         self.outcome = OUTCOMES.get(type(call.operation), self.outcome)
         return result
@@ -85,7 +83,7 @@ class _ObservedAsyncJob(BridgedJob):
 
     _job: _ObservedJob
 
-    async def _call(self, call: Call[T]) -> T:
+    async def _call[T](self, call: Call[T]) -> T:
         result = await super()._call(call)
         self._job.outcome = OUTCOMES.get(type(call.operation), self._job.outcome)
         return result
@@ -94,7 +92,7 @@ class _ObservedAsyncJob(BridgedJob):
 class _Executor(ThreadPoolExecutor):
     """The default executor of a shared event loop. It outlives each run, as the loop does."""
 
-    def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+    def submit[T](self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         future = super().submit(function, *args, **kwargs)
         _thread_calls.get([]).append(future)
         return future
@@ -374,7 +372,7 @@ async def _call_in_task(attempt: Attempt, handler: JobFunction, context: Context
             raise
 
 
-def _run_in_executor(
+def _run_in_executor[T](
     submit: Callable[..., T], executor: Executor | None, func: Callable[..., object], *args: object
 ) -> T:
     """Let the calls of a handler see its context variables, as in a worker."""

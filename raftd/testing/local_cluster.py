@@ -4,8 +4,6 @@ Each node is a `twistd -n raftd` process in its own session. Ctrl-C therefore in
 command, which then stops its nodes.
 """
 
-from __future__ import annotations
-
 import atexit
 import signal
 import socket
@@ -15,7 +13,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import yaml
 
@@ -38,8 +36,6 @@ _LOG_TAIL_LINES = 5
 #: Maximum number of reserved ports. When the limit is exceeded, the oldest port is released.
 RESERVED_PORTS = 500
 _reserved: deque[tuple[int, socket.socket]] = deque(maxlen=RESERVED_PORTS)
-
-_T = TypeVar("_T")
 
 
 @atexit.register
@@ -73,12 +69,12 @@ def free_ports(count: int) -> list[int]:
     return ports
 
 
-def wait_for(
-    condition: Callable[[], _T | None],
+def wait_for[T](
+    condition: Callable[[], T | None],
     timeout_s: float = _START_TIMEOUT_S,
     description: str = "the condition",
     interval_s: float = _POLL_S,
-) -> _T:
+) -> T:
     """Poll `condition` and return its first true result. Raises LocalError on timeout."""
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:

@@ -1,7 +1,5 @@
 """Read a node's statistics from its line listener."""
 
-from __future__ import annotations
-
 import socket
 import time
 

@@ -1,7 +1,5 @@
 """The pytest plugin. Every pytest run imports this file, so it imports raftd only when needed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """A single node that the tests of an application share, and that is emptied between them."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import re
@@ -90,7 +88,7 @@ class ScratchNode:
         try:
             if self._cluster.running and self._cluster.stats(1) and self._delete_contents():
                 return
-        except (RaftdError, OSError):
+        except RaftdError, OSError:
             pass  # the last test has stopped the node or enabled authentication
         self.close()
         shutil.rmtree(self._cluster.directory / "data", ignore_errors=True)

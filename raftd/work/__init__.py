@@ -30,8 +30,6 @@ usually under `supervisor.py`, which replaces retired, stuck and frozen processe
 `integrations/` serves other software.
 """
 
-from __future__ import annotations
-
 from raftd.client.verdicts import Bury, DeadLetter, Retry, Snooze
 
 __all__ = ["Bury", "DeadLetter", "Retry", "Snooze"]

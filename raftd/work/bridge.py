@@ -4,8 +4,6 @@ A worker uses the blocking client even for such functions, because its thread ke
 reserved while a function blocks the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
@@ -16,7 +14,7 @@ from typing import Any, cast
 from raftd.client import internal
 from raftd.client.asynchronous import AsyncClient, AsyncJob
 from raftd.client.blocking import Job
-from raftd.client.calls.base import Call, T
+from raftd.client.calls.base import Call
 from raftd.client.core.reservations import notify
 from raftd.common.errors import RaftdError
 from raftd.work.runners.awaits import must_be_awaited, watch
@@ -71,7 +69,7 @@ class BridgedJob(AsyncJob):
     async def _sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    async def _call(self, call: Call[T]) -> T:
+    async def _call[T](self, call: Call[T]) -> T:
         client = internal.find_client(self._job)
         if call.is_background:
             return internal.call(client, call)

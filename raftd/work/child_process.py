@@ -1,7 +1,5 @@
 """Run a supervised worker process: its heartbeats, stop requests, subprocesses and exit."""
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import select

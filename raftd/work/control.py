@@ -1,7 +1,5 @@
 """The events and timers of the control thread."""
 
-from __future__ import annotations
-
 import queue
 import sched
 import threading

@@ -4,8 +4,6 @@ A function that holds the GIL stops all other threads of its process, which can 
 a time limit nor report the problem. Each call is therefore recorded before it begins.
 """
 
-from __future__ import annotations
-
 import mmap
 import time
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ A runner reports an attempt when its function ends, and the control thread when 
 or the worker stops. Both go through `Lifecycle`, which lets only one of them succeed.
 """
 
-from __future__ import annotations
-
 import threading
 from enum import IntEnum, auto
 from functools import partial

@@ -1,7 +1,5 @@
 """The options of a worker, and helpers for all its parts."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -4,8 +4,6 @@
 sends that decision to the cluster, and `Attempt.log_outcome` logs it after the commit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

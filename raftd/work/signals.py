@@ -1,7 +1,5 @@
 """Signal handling for worker processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """The stacks of threads and tasks that do not return, and the exit status of their process."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

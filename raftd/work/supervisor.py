@@ -1,7 +1,5 @@
 """Supervise worker processes: start, kill and replace them, and shut them down together."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

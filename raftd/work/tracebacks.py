@@ -1,7 +1,5 @@
 """Tracebacks of worker functions. Exception messages can contain text from a job."""
 
-from __future__ import annotations
-
 import linecache
 import logging
 import re

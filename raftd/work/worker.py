@@ -1,7 +1,5 @@
 """A worker process: its parts, its periodic checks and its exit."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

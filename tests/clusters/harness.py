@@ -1,7 +1,5 @@
 """Real nodes on loopback, and a blocking client for the line protocol."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from contextlib import closing

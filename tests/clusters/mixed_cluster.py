@@ -1,7 +1,5 @@
 """Nodes that run a released version or this one."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Clusters of real nodes with TLS and generated certificates."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

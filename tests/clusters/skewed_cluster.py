@@ -1,7 +1,5 @@
 """Nodes of which one has a wrong wall clock."""
 
-from __future__ import annotations
-
 import os
 
 from raftd.testing.local_cluster import LocalNode

@@ -1,7 +1,5 @@
 """Measure the speed of this machine, so that tests can scale their CPU time limits."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The listeners of real nodes, which the simulator omits, report large counters exactly."""
 
-from __future__ import annotations
-
 import json
 import time
 from urllib.request import Request, urlopen

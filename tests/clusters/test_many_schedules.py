@@ -1,7 +1,5 @@
 """Three real nodes with the maximum number of schedules."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import json

@@ -1,7 +1,5 @@
 """If all links or all disks are slow, the cluster is slow, but stable."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Nodes that are killed or stopped under load: no acknowledged job is lost."""
 
-from __future__ import annotations
-
 import threading
 import time
 

@@ -1,7 +1,5 @@
 """Nodes with different wall clocks: the log, metrics and `raftd status` report the difference."""
 
-from __future__ import annotations
-
 import re
 import time
 

@@ -1,7 +1,5 @@
 """The scripts of the chart, with a local node and with Secrets in a dictionary."""
 
-from __future__ import annotations
-
 import json
 import sys
 from base64 import b64decode

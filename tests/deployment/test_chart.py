@@ -1,7 +1,5 @@
 """The Helm chart, without a cluster. tests/deployment/kubernetes installs it."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

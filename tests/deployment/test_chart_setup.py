@@ -1,7 +1,5 @@
 """The certificates and Secrets of the chart's jobs. `kubernetes/` runs the jobs in pods."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

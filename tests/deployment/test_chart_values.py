@@ -1,7 +1,5 @@
 """The users and policies of the chart through upgrades and rollbacks, with a local node."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Consistency of `.ci/run`, its stages and GitHub's workflow."""
 
-from __future__ import annotations
-
 import re
 
 import yaml

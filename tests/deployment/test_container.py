@@ -1,7 +1,5 @@
 """Consistency of the container files. .ci/image builds and runs the image."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

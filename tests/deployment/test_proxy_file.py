@@ -1,7 +1,5 @@
 """The edit of `conf/haproxy.cfg` that the manual describes."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 

@@ -3,8 +3,6 @@
 `.ci/run compatibility` tests the oldest.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from itertools import chain

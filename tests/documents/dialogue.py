@@ -6,8 +6,6 @@ The transcript is a session of the line protocol. Its lines in capitals are repl
 that follows some of them. The program prints the whole content of the terminal.
 """
 
-from __future__ import annotations
-
 import os
 import pty
 import sys

@@ -7,8 +7,6 @@ tests while the last node and its worker are still running. `twistd` checks the 
 Each command runs in a new shell. This module needs only the standard library.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

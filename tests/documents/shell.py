@@ -1,7 +1,5 @@
 """Find the shell examples of a document, and run them in order in an isolated shell."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

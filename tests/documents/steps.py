@@ -4,8 +4,6 @@ A key is the beginning of one or more commands; the longest matching key applies
 a key runs as it is. `prelude.sh` defines the shell functions.
 """
 
-from __future__ import annotations
-
 from tests.documents.shell import Step
 
 _NODE = Step(before="start_node")

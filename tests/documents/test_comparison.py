@@ -1,7 +1,5 @@
 """The figures that `tools.generate_comparison` writes to the README and the manual."""
 
-from __future__ import annotations
-
 import re
 from statistics import median
 

@@ -1,7 +1,5 @@
 """Every shell example of the documents runs, or is skipped with a reason."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Each row of the table "Effects on a group" in docs/reference/workflow-behavior.md."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import commands as c

@@ -1,7 +1,5 @@
 """References between documents, and from the code to documents."""
 
-from __future__ import annotations
-
 import ast
 import re
 

@@ -1,7 +1,5 @@
 """The reference pages agree with the code, and the index lists every page."""
 
-from __future__ import annotations
-
 import re
 from importlib import import_module
 

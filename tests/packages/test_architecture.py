@@ -1,8 +1,6 @@
 """The layers of raftd: which package can import which. Also, each rule has a test, and documents
 are complete."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The theory of operation in the docstring of each package."""
 
-from __future__ import annotations
-
 import ast
 import re
 

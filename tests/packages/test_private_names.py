@@ -6,8 +6,6 @@ listed, too. Those of Twisted are in `raftd/server/daemon/private_names.py`, bec
 them.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib
 import re
@@ -32,7 +30,6 @@ pytestmark = pytest.mark.extended
 #: The module of raftd, the class or module of the dependency, and the attributes or keys.
 USED = [
     *TWISTED_NAMES,
-    ("raftd.server.pki.handshake", "ssl:SSLObject", ("_sslobj",)),
     ("raftd.server.listeners.tls.transport", "ssl:SSLObject", ("_sslobj",)),
     ("raftd.work.runners.executor", "asyncio:BaseEventLoop", ("_default_executor",)),
     (

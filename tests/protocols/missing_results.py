@@ -1,7 +1,5 @@
 """The causes for which a result can be missing, and how to bring each about."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftd.testing.local_cluster import wait_for

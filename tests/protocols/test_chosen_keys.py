@@ -1,7 +1,5 @@
 """Which interfaces protect their idempotency keys, and what they report without room for more."""
 
-from __future__ import annotations
-
 import json
 from itertools import count
 from urllib.error import HTTPError

@@ -4,8 +4,6 @@ The Python client sends operations, so each change that it can make is listed he
 a put are also compared with the Python client, typed tasks and the Node.js client.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from typing import Any, NamedTuple, get_args, get_type_hints

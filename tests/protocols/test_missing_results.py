@@ -1,7 +1,5 @@
 """Each reader of results, with each cause for which a result can be missing."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

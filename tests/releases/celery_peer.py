@@ -3,8 +3,6 @@
 It reads one command per line, and answers with one line of JSON. The first argument is the URL.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 

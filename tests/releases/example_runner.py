@@ -6,8 +6,6 @@ Many examples are fragments. This program supplies the names that they assume, t
 reserve, and the event loop that they need.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import inspect

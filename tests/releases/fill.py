@@ -4,8 +4,6 @@ Nothing expires for 100 years. Steps that need the released client run under tha
 `python fill.py STEP URL BACKUP_COMMAND`.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

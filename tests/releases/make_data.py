@@ -7,8 +7,6 @@ starts a node of that version on loopback, fills it, sends requests, and writes 
 an encrypted backup) and `NAME.json` (each request and its reply).
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -5,8 +5,6 @@ A request is a line of text that begins with the interface: `GET /v1/tubes`, `li
 the node.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket

@@ -1,7 +1,5 @@
 """Random log entries that a cluster at a given feature level could commit."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """A state machine of any version in a subprocess, which runs this file with that version's code."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import subprocess

@@ -6,8 +6,6 @@ This command records new structs and appended fields in `recorded/structs.json`.
 it also records renamed fields. It never accepts moved or removed fields.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator
@@ -166,7 +164,7 @@ def extends(new: Any, old: Any) -> bool:
     """Whether `new` equals `old`, except for fields that were added at the end of a struct."""
     match old, new:
         case list(), list():
-            return len(new) >= len(old) and all(map(extends, new, old))
+            return len(new) >= len(old) and all(map(extends, new, old, strict=False))
         case dict(), dict():
             return old.keys() <= new.keys() and all(extends(new[key], old[key]) for key in old)
     return bool(new == old)
@@ -181,7 +179,9 @@ def is_compatible(current: Any, released: Any) -> bool:
                 for name, value in released.items()
             )
         case list(), list():
-            return len(current) == len(released) and all(map(is_compatible, current, released))
+            return len(current) == len(released) and all(
+                map(is_compatible, current, released, strict=False)
+            )
     return bool(current == released)
 
 

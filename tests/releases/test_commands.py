@@ -1,7 +1,5 @@
 """Commands and nodes of this version and of released ones work together."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Data directories and backups of released versions open whole, and replies stay the same."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil
@@ -176,7 +174,6 @@ class Version:
         self.release, self.level = release, release.level
         self.directory = directory
         with tarfile.open(RECORDED / f"{release}.tar.xz") as stored:
-            stored.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
             stored.extractall(directory)
         self.replies = json.loads((RECORDED / f"{release}.json").read_text())
         self.token, self.worker = self.replies.pop("token"), self.replies.pop("worker", "")

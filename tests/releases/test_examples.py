@@ -1,7 +1,5 @@
 """The examples in the documents of the released versions work with the current code."""
 
-from __future__ import annotations
-
 import ast
 import json
 import os

@@ -3,8 +3,6 @@
 The current pages are generated from the code, or are compared with it by other tests.
 """
 
-from __future__ import annotations
-
 import re
 
 import pytest

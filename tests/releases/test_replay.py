@@ -3,8 +3,6 @@
 `REPLAY_LOGS` and `REPLAY_START` set the number of logs of each test and the first seed.
 """
 
-from __future__ import annotations
-
 import os
 from random import Random
 

@@ -1,7 +1,5 @@
 """The typed tasks of 0.8.0 run through an upgrade, and then as the children of a workflow."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

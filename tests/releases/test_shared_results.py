@@ -1,7 +1,5 @@
 """Test that released and current Celery clients share results and chords across an upgrade."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Workflows that a worker of 0.8.0 has begun wait through an upgrade, and then continue."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

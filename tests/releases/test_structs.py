@@ -1,7 +1,5 @@
 """Positional fields keep their order in the log, in snapshots and in messages."""
 
-from __future__ import annotations
-
 from typing import get_args, get_type_hints
 
 import msgspec

@@ -1,7 +1,5 @@
 """A running cluster of a released version is upgraded, one node at a time or all at once."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

@@ -1,7 +1,5 @@
 """The released versions, and how to install one of them from the git history."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

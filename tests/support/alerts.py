@@ -1,7 +1,5 @@
 """The evaluation of alerting rules with promtool."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 

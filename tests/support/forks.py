@@ -4,8 +4,6 @@ Imports take five times as long as the rest of a node's startup. The server is t
 the file descriptor of a socket as its last argument. It forks a process for each request.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import posix

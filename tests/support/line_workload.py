@@ -1,8 +1,6 @@
 """A `Workload` of beanstalkd clients (greenstalk), which connect to the next node after an
 error."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import socket

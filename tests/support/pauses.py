@@ -1,7 +1,5 @@
 """The conditions under which a test measures the pauses of a node in its own process."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager

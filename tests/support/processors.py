@@ -1,7 +1,5 @@
 """The number of processors that the tests can use."""
 
-from __future__ import annotations
-
 import math
 import os
 from contextlib import suppress

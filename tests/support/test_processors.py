@@ -1,7 +1,5 @@
 """The number of pytest's workers follows the limit of a container."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

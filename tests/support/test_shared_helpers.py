@@ -1,7 +1,5 @@
 """No file imports a test file. Shared helpers are in harness modules."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

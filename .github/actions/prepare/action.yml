@@ -6,7 +6,10 @@ runs:
   steps:
     - uses: actions/setup-node@v5
       with:
-        node-version: 20
+        node-version: 26
+    - uses: actions/setup-python@v6
+      with:
+        python-version: "3.15"
     - uses: mamba-org/setup-micromamba@v2
       with:
         micromamba-binary-path: /usr/local/bin/micromamba

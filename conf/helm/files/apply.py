@@ -10,8 +10,6 @@ has lost all volumes has no users, and gives all rights to every certificate.
 The image can have another version than the chart, so this file uses only what 0.8.0 has.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -10,8 +10,6 @@ authority is never replaced. A renewal keeps each key, unless its Secret has the
 authority does not admit a revoked key again. A further Secret holds the `Record`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket
@@ -213,7 +211,7 @@ def is_signed(pem: bytes) -> bool:
         return x509.load_pem_x509_crl(pem).is_signature_valid(key)
     try:
         x509.load_pem_x509_certificate(pem).verify_directly_issued_by(authority)
-    except (ValueError, InvalidSignature):
+    except ValueError, InvalidSignature:
         return False
     return True
 

@@ -1,7 +1,5 @@
 """`raftd backup`: write a backup of a running cluster or of a stopped node."""
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING
 

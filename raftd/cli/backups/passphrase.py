@@ -1,7 +1,5 @@
 """The option `--passphrase-file` of `raftd backup` and `raftd restore`."""
 
-from __future__ import annotations
-
 import click
 
 from raftd.cli.support.argument_types import find_secret, read_secret_file

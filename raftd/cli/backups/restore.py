@@ -1,7 +1,5 @@
 """`raftd restore`: create a new cluster from a backup."""
 
-from __future__ import annotations
-
 import click
 
 from raftd.cli.backups.passphrase import passphrase_option, read_passphrase

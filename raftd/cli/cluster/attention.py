@@ -1,7 +1,5 @@
 """`raftd attention`: the tubes, schedules and nodes that need attention."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """`raftd leader`: transfer leadership to another node."""
 
-from __future__ import annotations
-
 import click
 
 from raftd.cli.support.argument_types import ID

@@ -1,7 +1,5 @@
 """`raftd member`: list and change the members of a cluster, and wait until one may stop."""
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

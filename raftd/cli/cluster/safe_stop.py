@@ -6,8 +6,6 @@ only if stopping is still safe *after* it has announced `stopping`. Of two such 
 one sees the other's announcement, goes back to `waiting`, and tries again after a random delay.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """`raftd scrub`: make all members check their files and compare their states now."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import suppress

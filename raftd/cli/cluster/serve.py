@@ -1,7 +1,5 @@
 """`raftd serve`: run a node in the foreground."""
 
-from __future__ import annotations
-
 import os
 import signal
 

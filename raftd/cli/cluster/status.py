@@ -1,7 +1,5 @@
 """`raftd status`: the status reported by each node."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """`raftd bury`: bury a reserved job."""
 
-from __future__ import annotations
-
 import click
 
 from raftd.cli.support.argument_types import ID

@@ -1,7 +1,5 @@
 """`raftd cancel`: cancel jobs."""
 
-from __future__ import annotations
-
 import click
 
 from raftd.cli.support.argument_types import ID

@@ -1,7 +1,5 @@
 """`raftd dead-letter`: move a reserved job to the dead letter tube."""
 
-from __future__ import annotations
-
 import click
 
 from raftd.cli.support.argument_types import ID

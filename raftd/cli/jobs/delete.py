@@ -1,7 +1,5 @@
 """`raftd delete`: delete jobs, or finish a job and put its successors."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

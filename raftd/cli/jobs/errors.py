@@ -1,7 +1,5 @@
 """`raftd errors`: the kinds of errors in a tube, and the dead jobs of one kind."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

@@ -1,7 +1,5 @@
 """`raftd job` and `raftd jobs`: the details of one job, and the jobs that match a search."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Iterator
@@ -83,7 +81,7 @@ def _has_local_directory(config: str | None) -> bool:
     """Return whether a data directory is selected without --node, and is readable."""
     try:
         return sys.platform != "win32" and os.access(find_directory(config, None, None), os.R_OK)
-    except (ConfigError, OSError):
+    except ConfigError, OSError:
         return False
 
 

@@ -1,7 +1,5 @@
 """`raftd job`: the report about a job, and how to request it from a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import groupby

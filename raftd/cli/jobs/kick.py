@@ -1,7 +1,5 @@
 """`raftd kick`: make buried or delayed jobs ready."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Literal
 

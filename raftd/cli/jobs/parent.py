@@ -1,7 +1,5 @@
 """`raftd parent`: jobs that wait for their children."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

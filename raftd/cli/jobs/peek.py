@@ -1,7 +1,5 @@
 """`raftd peek`: show a job without reserving it."""
 
-from __future__ import annotations
-
 import click
 
 from raftd.cli.support.argument_types import ID, is_specified

@@ -1,7 +1,5 @@
 """`raftd put`: put jobs from arguments, files and standard input."""
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

@@ -1,7 +1,5 @@
 """`raftd read`: print the values that a step of a job has stored."""
 
-from __future__ import annotations
-
 import click
 from msgspec import Raw
 

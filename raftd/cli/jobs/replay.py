@@ -1,7 +1,5 @@
 """`raftd replay`: retry one dead or buried job."""
 
-from __future__ import annotations
-
 import click
 
 from raftd.cli.support.argument_types import ID

@@ -1,7 +1,5 @@
 """`raftd reserve`: reserve a job, and print its body and token."""
 
-from __future__ import annotations
-
 import sys
 
 import click

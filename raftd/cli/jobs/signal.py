@@ -1,7 +1,5 @@
 """`raftd signal`: send a signal to a job."""
 
-from __future__ import annotations
-
 import click
 import msgspec
 

@@ -1,7 +1,5 @@
 """`raftd wait`: wait for the end of a job, and print its result."""
 
-from __future__ import annotations
-
 import click
 
 from raftd.cli.support.argument_types import ID, is_specified

@@ -1,7 +1,5 @@
 """A blocking connection to beanstalkd that pipelines its commands."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import islice
 

@@ -13,8 +13,6 @@ from workers. Other jobs are found by probing the ids around the one job that `p
 `peek-delayed` or `peek-ready` shows.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 Its body is a note in which the import describes its progress. The first checkpoint has no note.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterable

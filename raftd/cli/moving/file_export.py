@@ -1,7 +1,5 @@
 """Reading tubes and their jobs as the lines of a file. Nothing in the cluster is changed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta

@@ -4,8 +4,6 @@ The fields of a job have the same names as in the HTTP API. See
 docs/reference/cluster-behavior.md: The file.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import datetime
 from typing import Annotated

@@ -4,8 +4,6 @@ A digest of the lines names the checkpoint, whose note is the number of jobs tha
 A job with steps ends its batch, so that its id is known even to an import that continues later.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from hashlib import blake2b

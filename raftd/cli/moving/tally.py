@@ -1,7 +1,5 @@
 """The counts and warnings that an import or an export reports."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ from the first entry if the log still contains it, otherwise from the newest sna
 before the snapshot, only the commands are available, not their results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 

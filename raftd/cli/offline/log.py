@@ -1,7 +1,5 @@
 """`raftd log`: list, verify and print the files of a data directory."""
 
-from __future__ import annotations
-
 import click
 
 from raftd.cli.support.directory_options import data_directory, open_file_system

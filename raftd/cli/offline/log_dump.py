@@ -1,7 +1,5 @@
 """`raftd log dump`: selection and formatting of log entries."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from itertools import accumulate, islice

@@ -1,7 +1,5 @@
 """`raftd log list`: the table of the files in a data directory."""
 
-from __future__ import annotations
-
 from rich.console import Group, RenderableType
 from rich.text import Text
 

@@ -1,7 +1,5 @@
 """`raftd recover`: diagnose and repair a stopped node's data directory."""
 
-from __future__ import annotations
-
 import click
 
 from raftd.cli.support.directory_options import directory_options, find_directory

@@ -1,7 +1,5 @@
 """`raftd console`: an interactive line protocol client, with history, completion and help."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path
@@ -231,7 +229,7 @@ def run_interactive(addresses: list[HostPort], tls: TlsFiles | None) -> None:
                     print(format_help(text.partition(" ")[2].strip()), flush=True)
                 elif text:
                     _send(client, text)
-    except (EOFError, KeyboardInterrupt):
+    except EOFError, KeyboardInterrupt:
         return
     finally:
         client.close()

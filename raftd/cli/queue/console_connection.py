@@ -1,7 +1,5 @@
 """The line protocol client used by `raftd console`."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections import deque

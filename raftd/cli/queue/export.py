@@ -1,7 +1,5 @@
 """`raftd export`: write tubes and their jobs as JSON lines."""
 
-from __future__ import annotations
-
 import os
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """`raftd import`: move jobs from beanstalkd, or read them from a file."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`raftd schedule`: schedules, which put jobs automatically (docs/applications/schedules.md)."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 

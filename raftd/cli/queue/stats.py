@@ -1,7 +1,5 @@
 """`raftd stats`: the statistics of one tube, or the totals of all tubes."""
 
-from __future__ import annotations
-
 import math
 
 import click

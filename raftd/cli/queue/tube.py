@@ -1,7 +1,5 @@
 """`raftd tube` and `raftd tubes`: policies, groups, dead letter replay and the list of tubes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Literal

@@ -1,7 +1,5 @@
 """`raftd work`: a worker that runs a function or a command for each job."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """`raftd workers`: list the workers, or end the session of a worker."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

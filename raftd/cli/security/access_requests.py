@@ -1,7 +1,5 @@
 """Requests that read and change users, and the check that an operator can still log in."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftd.cli.support.cluster_options import ClusterClient, check_reply

@@ -1,7 +1,5 @@
 """`raftd audit`: the audit log of a cluster."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 import click

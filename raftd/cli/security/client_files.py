@@ -1,7 +1,5 @@
 """The files with which a client logs in, and the URL that names them."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

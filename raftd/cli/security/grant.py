@@ -1,7 +1,5 @@
 """`raftd grant`: grant a right to a user, or deny it."""
 
-from __future__ import annotations
-
 import click
 
 from raftd.cli.security.access_requests import change_access

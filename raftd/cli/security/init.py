@@ -1,7 +1,5 @@
 """`raftd init`: create the first user, which enables authentication."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from itertools import count

@@ -1,7 +1,5 @@
 """Generation of a new token, which is printed or saved so that it cannot be lost."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Iterator
@@ -36,11 +34,11 @@ def issue_token(path: str | None, is_quiet: bool = False) -> Iterator[bytes]:
         write_secret(path, token)
     try:
         yield hash_token(token)
-    except (CommandRefused, ConfigError, LoginFailed, NodeUnreachable):
+    except CommandRefused, ConfigError, LoginFailed, NodeUnreachable:
         if path is not None:
             os.unlink(path)
         raise
-    except (RaftdError, SystemExit):
+    except RaftdError, SystemExit:
         warn("the outcome is unknown: the token is valid only if the request was applied")
         _print_token(token, path)
         raise

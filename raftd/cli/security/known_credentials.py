@@ -4,8 +4,6 @@ The cluster knows tokens and passwords. It has no list of certificates, so they 
 the authority's certificate, where `raftd tls` keeps them.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path

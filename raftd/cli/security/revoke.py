@@ -1,7 +1,5 @@
 """`raftd revoke`: revoke a grant or a denial."""
 
-from __future__ import annotations
-
 import click
 
 from raftd.cli.security.access_requests import change_access

@@ -1,7 +1,5 @@
 """Roles: the grants that an application needs, and the settings that keep it within them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import product
 

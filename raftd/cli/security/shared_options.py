@@ -1,7 +1,5 @@
 """The options and arguments that several commands for users share."""
 
-from __future__ import annotations
-
 import os
 
 import click

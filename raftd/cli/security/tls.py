@@ -1,7 +1,5 @@
 """`raftd tls`: certificates for the nodes and clients of a cluster (docs/operating/security.md)."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from itertools import combinations

@@ -1,7 +1,5 @@
 """`raftd token`: create and revoke the tokens that users log in with."""
 
-from __future__ import annotations
-
 import re
 
 import click

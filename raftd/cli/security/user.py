@@ -1,7 +1,5 @@
 """`raftd user`: users, passwords and quotas (docs/operating/users.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path

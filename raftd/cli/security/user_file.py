@@ -1,7 +1,5 @@
 """The file of `raftd user apply`, and the changes that make a cluster's users agree with it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Argument types shared by several commands: numbers, addresses, job bodies and secret files."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable
@@ -69,7 +67,7 @@ def read_input(path: str) -> bytes:
 def _is_json(data: bytes) -> bool:
     try:
         json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True
 

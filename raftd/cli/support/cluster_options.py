@@ -5,13 +5,11 @@ ordinary Python client, which retries on other nodes. Requests about members, us
 of a node use a plain connection instead, because they concern one node or must not be repeated.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress
 from functools import cached_property, wraps
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal
 from urllib.parse import urlencode
 
 import click
@@ -41,7 +39,6 @@ if TYPE_CHECKING:
 _TIMEOUT_S = 15.0
 #: Maximum time in seconds to check whether a node is reachable.
 _PROBE_TIMEOUT_S = 3.0
-_T = TypeVar("_T")
 
 
 class ClusterClient(ExitStack):
@@ -140,7 +137,7 @@ class ClusterClient(ExitStack):
             pass
         return self.enter_context(Client(self.url, name="raftd command", timeout=self.timeout_s))
 
-    def request(self, request: Request, reply_type: type[_T]) -> _T:
+    def request[T](self, request: Request, reply_type: type[T]) -> T:
         """Send an administrative request and return its reply. Raises RaftdError."""
         return check_reply(self.connection.send_request(request).reply, reply_type)
 
@@ -155,7 +152,7 @@ class ClusterClient(ExitStack):
             return ""
 
 
-def check_reply(reply: object, reply_type: type[_T]) -> _T:
+def check_reply[T](reply: object, reply_type: type[T]) -> T:
     """Return the reply if it has the expected type.
 
     Raises CommandRefused if the request was rejected, or RaftdError if its outcome is unknown.

@@ -1,7 +1,5 @@
 """The options that select a node's data directory."""
 
-from __future__ import annotations
-
 from functools import wraps
 from typing import TYPE_CHECKING
 

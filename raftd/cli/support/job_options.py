@@ -1,7 +1,5 @@
 """The options that several commands for jobs share."""
 
-from __future__ import annotations
-
 import click
 
 from raftd.cli.support.argument_types import ID, PRIORITY, Decorator, combine_options

@@ -1,7 +1,5 @@
 """Output of jobs and of the statistics of tubes."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Mapping

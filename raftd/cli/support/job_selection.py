@@ -1,7 +1,5 @@
 """The jobs that the options of `raftd jobs` select for an erasure, and whether a name is known."""
 
-from __future__ import annotations
-
 from fnmatch import fnmatchcase
 from itertools import chain, takewhile
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """The progress and the summary of `raftd import` and `raftd export`, on standard error."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterator

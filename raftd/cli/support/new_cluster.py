@@ -1,7 +1,5 @@
 """The first member of a cluster that `raftd restore` or `raftd recover` creates."""
 
-from __future__ import annotations
-
 import shlex
 from typing import TYPE_CHECKING
 

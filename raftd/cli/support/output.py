@@ -1,11 +1,9 @@
 """Output of commands: JSON, tables and progress bars."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal
 
 import click
 import msgspec
@@ -19,7 +17,6 @@ if TYPE_CHECKING:
 
 #: Output width for pipes and files, large enough to prevent line wrapping.
 _PIPE_WIDTH = 10_000
-_T = TypeVar("_T")
 
 #: Option for commands that print a single object.
 json_object = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
@@ -74,7 +71,7 @@ def stream_rows(rows: Iterable[object], form: JsonFormat) -> None:
         click.echo(b"]")
 
 
-def rename_fields(fields: Mapping[str, _T], names: Mapping[str, str]) -> dict[str, _T]:
+def rename_fields[T](fields: Mapping[str, T], names: Mapping[str, str]) -> dict[str, T]:
     """Return a copy of `fields` in which each key of `names` is replaced with its value."""
     return {names.get(name, name): value for name, value in fields.items()}
 

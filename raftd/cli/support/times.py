@@ -1,7 +1,5 @@
 """Parsing and formatting of times on the command line."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta, tzinfo
 
@@ -43,7 +41,7 @@ def _find_zone(name: str) -> tzinfo:
 
     try:
         return ZoneInfo(name)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         raise click.BadParameter(
             f"unknown time zone {name!r}: expected a name such as Europe/Berlin"
         ) from None
@@ -70,7 +68,7 @@ def format_time(time: datetime | None) -> str:
         return ""
     try:
         return time.astimezone().isoformat(" ", "seconds")
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return time.isoformat(" ", "seconds")
 
 

@@ -1,7 +1,5 @@
 """`raftd bench`: benchmarks that start their own clusters."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from pathlib import Path

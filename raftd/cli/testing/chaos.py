@@ -1,7 +1,5 @@
 """`raftd chaos`: test real nodes under random faults."""
 
-from __future__ import annotations
-
 import click
 
 from raftd.cli.support.output import create_console

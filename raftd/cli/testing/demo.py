@@ -1,7 +1,5 @@
 """`raftd demo`: show that no job is lost when leaders fail."""
 
-from __future__ import annotations
-
 import click
 
 from raftd.cli.support.output import create_console

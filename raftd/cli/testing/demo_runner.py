@@ -1,13 +1,10 @@
 """The run of `raftd demo`: three nodes under load, whose leader is killed twice."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Callable
 from pathlib import Path
 from tempfile import mkdtemp
-from typing import TypeVar
 
 from rich import box
 from rich.console import Console
@@ -34,8 +31,6 @@ _LOAD_AFTER_KILL_S = 4.0
 _TIMEOUT_S = 15.0
 _REFRESH_INTERVAL_S = 0.1
 _JOB_STATES = ("ready", "reserved", "delayed", "buried")
-
-_T = TypeVar("_T")
 
 
 class Demo:
@@ -70,7 +65,7 @@ class Demo:
             return not keep
         except (TimeoutError, LocalError) as error:
             raise LocalError(f"{error}\nThe node data is in {directory}") from None
-        except (OSError, SystemExit):
+        except OSError, SystemExit:
             keep = False
             raise
         finally:
@@ -152,10 +147,10 @@ class Demo:
 
     # -- waiting and output ---------------------------------------------------------------------
 
-    def _wait_for(self, condition: Callable[[], _T | None], description: str) -> _T:
+    def _wait_for[T](self, condition: Callable[[], T | None], description: str) -> T:
         """Poll `condition` until it is met, updating the progress bar, and return its result."""
 
-        def poll() -> _T | None:
+        def poll() -> T | None:
             self._show_counts()
             return condition()
 

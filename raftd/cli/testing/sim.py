@@ -1,7 +1,5 @@
 """`raftd sim`: test simulated clusters under random faults."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -4,8 +4,6 @@ A procedure that needs several calls is written as a generator, `Steps`. It does
 it works with both the blocking and the asyncio client, and procedures can run side by side.
 """
 
-from __future__ import annotations
-
 import queue
 from collections.abc import Generator, Sequence
 from functools import partial
@@ -16,7 +14,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, cast
 
 from raftd.client import internal
-from raftd.client.calls.base import AwaitedJob, Call, T
+from raftd.client.calls.base import AwaitedJob, Call
 from raftd.client.errors import CONNECTION_ERRORS, RaftdError, TimedOut
 
 if TYPE_CHECKING:
@@ -26,7 +24,7 @@ if TYPE_CHECKING:
 BATCH_SIZE = 64
 
 #: A procedure that yields lists of calls, and receives the result or the rejection of each.
-Steps = Generator[Sequence[Call[object]], Any, T]
+type Steps[T] = Generator[Sequence[Call[object]], Any, T]
 
 
 def require(*calls: Call[object]) -> Steps[list[Any]]:
@@ -38,7 +36,7 @@ def require(*calls: Call[object]) -> Steps[list[Any]]:
     return list(results)
 
 
-def run_steps(
+def run_steps[T](
     client: Client, *procedures: Steps[T], until_s: float = inf, timeout_s: float | None = None
 ) -> list[T]:
     """Run procedures side by side, one step of each per round trip, and return their results."""
@@ -61,7 +59,7 @@ def run_steps(
     return [results[index] for index in range(len(procedures))]
 
 
-async def run_steps_async(client: AsyncClient, steps: Steps[T]) -> T:
+async def run_steps_async[T](client: AsyncClient, steps: Steps[T]) -> T:
     """Run one procedure, and return its result."""
 
     async def run(call: Call[object]) -> object:

@@ -4,8 +4,6 @@ A job dies if its worker buries it, or if its last attempt fails. The cluster's 
 whether an attempt was the last, so the worker reads the tube's policy after each failure.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

@@ -3,8 +3,6 @@
 The cluster then considers the job done, so its tube's order and concurrency limits have no effect.
 """
 
-from __future__ import annotations
-
 import logging
 from math import inf
 from time import monotonic

@@ -5,8 +5,6 @@ each execution of a task as a `TaskAttempt` (`calls/attempts.py`). Its publishes
 cluster, and if a publish fails nevertheless, its verdict keeps the task's job.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
@@ -18,7 +16,7 @@ from raftd.client import internal
 from raftd.client.brokers.support import celery_worker_created, celery_worker_started
 from raftd.client.calls import puts as put_calls
 from raftd.client.calls.attempts import RequestWait, Verdict, current_attempt
-from raftd.client.calls.base import Call, T
+from raftd.client.calls.base import Call
 from raftd.client.calls.put_options import AllOptions
 from raftd.client.calls.puts import is_broker_follow_up
 from raftd.client.calls.tracing import trace_put
@@ -65,7 +63,7 @@ def choose_timeout(timeout_s: float | None) -> float | None:
     return None if is_worker else timeout_s
 
 
-def apply_verdict(verdict: Verdict, job: internal.ChangeableJob[T], wait: bool = False) -> T:
+def apply_verdict[T](verdict: Verdict, job: internal.ChangeableJob[T], wait: bool = False) -> T:
     """Finish a job according to `verdict`. For an AsyncJob, return an awaitable."""
     if verdict.action in ("postpone", "fail"):
         log.warning("job %d returns to its tube: %r", job.key[0], verdict.error)
@@ -112,7 +110,7 @@ def _start_wait(client: Driver) -> Callable[[RaftdError], float]:
     return find_delay_s
 
 
-def persist(client: Driver, call: Callable[[], T]) -> T:
+def persist[T](client: Driver, call: Callable[[], T]) -> T:
     """Return the result of an idempotent `call` that uses `client`.
 
     In a task, repeat the call after temporary errors, and record any other error.
@@ -126,7 +124,7 @@ def persist(client: Driver, call: Callable[[], T]) -> T:
                 time.sleep(find_delay_s(error))
 
 
-async def persist_async(client: Driver, call: Callable[[], Awaitable[T]]) -> T:
+async def persist_async[T](client: Driver, call: Callable[[], Awaitable[T]]) -> T:
     """Return the result of an idempotent `call`. See `persist`."""
     find_delay_s = _start_wait(client)
     with record_errors(), mark_broker_puts():

@@ -4,8 +4,6 @@ Each class is both the client's exception and kombu's OperationalError, so a pro
 either.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -5,8 +5,6 @@ kombu has no entry points for transports, but it loads those of serializers when
 that uses kombu pays for, so the transport itself is not imported here.
 """
 
-from __future__ import annotations
-
 from kombu.transport import TRANSPORT_ALIASES
 from kombu.utils import url as kombu_urls
 

@@ -3,8 +3,6 @@
 The policy of a tube that has none is empty. A policy that cannot be read is None.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary

@@ -5,8 +5,6 @@ therefore starts each put at once, and checks the reply later. It holds no messa
 tasks of a slow generator run while it produces the next ones.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import deque

@@ -5,11 +5,9 @@ sees only deleted jobs. A report is therefore part of the delete. If a task is a
 it ends, the delete announces a separate report. No worker waits for a reply to a report.
 """
 
-from __future__ import annotations
-
 from raftd.client import internal
 from raftd.client.calls import arguments
-from raftd.client.calls.base import Call, T
+from raftd.client.calls.base import Call
 from raftd.client.core.pending_requests import ignore
 from raftd.client.drivers.base import Driver
 from raftd.client.drivers.handles import JobHandle
@@ -48,7 +46,9 @@ def describe_attempt(
     )
 
 
-def delete_reported(job: internal.ChangeableJob[T], report: AttemptReport, wait: bool = False) -> T:
+def delete_reported[T](
+    job: internal.ChangeableJob[T], report: AttemptReport, wait: bool = False
+) -> T:
     """Delete a job with a report. For an AsyncJob, return an awaitable."""
     id, _ = key = job.key
     return internal.apply(job, operations.Delete([key], reports={id: report}), wait=wait)

@@ -12,8 +12,6 @@ stopped. If that job runs again, the reader follows the list of the key's member
 Links can be evicted. Without a link, a reader only waits for the result.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import suppress

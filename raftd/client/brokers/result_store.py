@@ -13,8 +13,6 @@ A reader also follows the links in `result_links.py`, to learn of a value that w
 All methods are idempotent. Times are in seconds, and a `ttl` of None means no expiration.
 """
 
-from __future__ import annotations
-
 import asyncio
 import queue
 from collections import deque
@@ -34,7 +32,7 @@ from raftd.client.brokers.store_names import to_tube
 from raftd.client.calls import jobs as job_calls
 from raftd.client.calls import result_records as record_calls
 from raftd.client.calls import tubes as tube_calls
-from raftd.client.calls.base import Call, T
+from raftd.client.calls.base import Call
 from raftd.client.calls.result_records import RecordOptions
 from raftd.client.core.pending_requests import Done
 from raftd.client.errors import CONNECTION_ERRORS, RaftdError, ResultGone
@@ -153,10 +151,10 @@ class ResultStore:
         self.tombstone_tube = find_store(self._tube)
         self.links = ResultLinks(client, name, timeout_s)
 
-    def run(self, *procedures: Steps[T], until_s: float = inf) -> list[T]:
+    def run[T](self, *procedures: Steps[T], until_s: float = inf) -> list[T]:
         return run_steps(self._client, *procedures, until_s=until_s, timeout_s=self.timeout_s)
 
-    def _call(self, call: Call[T]) -> T:
+    def _call[T](self, call: Call[T]) -> T:
         return internal.call(self._client, call, self.timeout_s)
 
     def set(
@@ -203,7 +201,7 @@ class ResultStore:
     ) -> list[bytes | None]:
         return self.call_all(*(_read(self._tube, key, raise_if_evicted) for key in keys))
 
-    def call_all(self, *calls: Call[T]) -> list[T]:
+    def call_all[T](self, *calls: Call[T]) -> list[T]:
         return self.run(require(*calls))[0]
 
     def read(self, key: str) -> Call[bytes | None]:

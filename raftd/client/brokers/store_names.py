@@ -1,7 +1,5 @@
 """The names of the tubes and result sets of the store for results."""
 
-from __future__ import annotations
-
 from raftd.common.limits import MAX_SET_NAME_LENGTH
 from raftd.protocol.schema.tube_purposes import RESULT_TUBE_PREFIX, find_tube_of_key, to_digest
 from raftd.protocol.wire.tube_names import is_tube_name

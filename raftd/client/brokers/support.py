@@ -1,7 +1,5 @@
 """The limits, the priorities and the shared clients of the frameworks' brokers."""
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from threading import Event

@@ -4,8 +4,6 @@ The integrations depend on undocumented parts of their frameworks. If such a par
 integration refuses to start, because its worker could otherwise lose tasks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -4,14 +4,12 @@ A value of an unexpected type is converted if the conversion is unambiguous. An 
 Refused with a message that names the argument.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import timedelta
 from numbers import Number, Real
 from operator import index
 from traceback import format_exception, format_tb
-from typing import Any, NoReturn, Self, TypeVar, cast
+from typing import Any, NoReturn, Self, cast
 from uuid import UUID
 
 import msgspec
@@ -38,7 +36,6 @@ _MAX_DIGITS = 20
 # Constants, because building a union takes longer than the `isinstance` call that uses it.
 _NUMBERS = (int, float)
 _BINARY = (bytes, bytearray, memoryview)
-_V = TypeVar("_V")
 
 
 def text(name: str, value: str) -> str:
@@ -263,7 +260,7 @@ def bodies(values: Iterable[Body] | None, json: Iterable[object] | None) -> Iter
     return (body("bodies", item) if json is None else body("json", None, item) for item in items)
 
 
-def mapping(name: str, value: Mapping[str, _V]) -> Mapping[str, _V]:
+def mapping[V](name: str, value: Mapping[str, V]) -> Mapping[str, V]:
     return value if isinstance(value, Mapping) else _reject(name, "a mapping", value)
 
 

@@ -5,8 +5,6 @@ happens to the job if the task cannot be completed. `raftd work` and the brokers
 only record their events in it. It has no clock and no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

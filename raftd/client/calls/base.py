@@ -4,10 +4,8 @@ The other modules of this package build calls, and a driver sends them. An inval
 rejected when its call is built, before anything is sent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -20,12 +18,8 @@ from raftd.protocol.schema import replies as r
 from raftd.protocol.wire import client as w
 from raftd.protocol.wire.validation import describe_missing_retention, find_problem
 
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
-#: The name or id after which a page starts.
-Cursor = TypeVar("Cursor")
 #: The items of one reply, and the cursor of the next page (None on the last page).
-Page = tuple[list[T], Cursor | None]
+type Page[T, Cursor] = tuple[list[T], Cursor | None]
 
 #: The cause of a rejection by a node that does not state it.
 _UNKNOWN_SHORTAGE = (
@@ -40,14 +34,14 @@ class AwaitedJob(msgspec.Struct, frozen=True):
     id: w.Awaited
 
 
-class Call(msgspec.Struct, Generic[T_co], frozen=True):
+class Call[T](msgspec.Struct, frozen=True):
     """A request to the cluster. Raises Refused if the operation is invalid."""
 
     #: An operation, a function that creates a read request from a request id, or a wait.
     operation: operations.Operation | Callable[[int], w.Request] | AwaitedJob
     reply_type: type | tuple[type, ...]
     #: A function that converts a reply of `reply_type` to the result of the call.
-    convert: Callable[[Any], T_co]
+    convert: Callable[[Any], T]
     #: A function that raises an exception for error replies specific to this call.
     reject: Callable[[object], None] = ignore
     #: Seconds that the call may take in addition to the client's timeout, or None for no limit.
@@ -69,7 +63,7 @@ class Call(msgspec.Struct, Generic[T_co], frozen=True):
     def interrupted(self) -> None:
         """Handle the end of a call whose caller has stopped waiting for the reply."""
 
-    def parse(self, reply: object) -> T_co:
+    def parse(self, reply: object) -> T:
         """Return the result of the call. Raises RaftdError."""
         if isinstance(reply, self.reply_type):
             return self.convert(reply)
@@ -89,7 +83,7 @@ class Call(msgspec.Struct, Generic[T_co], frozen=True):
             )
         raise Refused(f"unexpected reply from the node: {type(reply).__name__}")
 
-    def to_outcome(self, reply: object) -> T_co | RaftdError:
+    def to_outcome(self, reply: object) -> T | RaftdError:
         """Return the result of the call or its error, for a callback that must not raise."""
         try:
             return self.parse(reply)

@@ -1,7 +1,5 @@
 """Calls that write and read the checkpoints of a job and send signals, and the waits of a job."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import ceil
 

@@ -3,15 +3,12 @@
 A put that waits for its commit takes about as long for 1,000 jobs as for one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
-from typing import Generic
 
 from msgspec.structs import replace
 
 from raftd.client.calls import arguments, puts
-from raftd.client.calls.base import Call, T
+from raftd.client.calls.base import Call
 from raftd.client.calls.put_options import KeyedOptions, check_options
 from raftd.client.calls.tracing import trace_put
 from raftd.client.core.pending_requests import Done
@@ -22,7 +19,7 @@ from raftd.common.limits import MAX_JOBS_PER_PUT
 _BATCH_BYTES = 1 << 20
 
 
-class ParentHandle(Generic[T]):
+class ParentHandle[T]:
     """The base class of a client's parent jobs. It tracks the puts with `wait=False`."""
 
     #: The id of the parent job, or 0 before the block.

@@ -1,7 +1,5 @@
 """The calls of an erasure, and the decision when it is complete."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator, Mapping
 

@@ -1,7 +1,5 @@
 """Calls that reserve, finish and read jobs. Times are in seconds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from sys import intern
 from typing import Any, get_args
@@ -11,7 +9,7 @@ import msgspec
 from raftd.client import verdicts
 from raftd.client.calls import arguments
 from raftd.client.calls.arguments import Key, milliseconds, text, whole_number
-from raftd.client.calls.base import AwaitedJob, Call, Page, T, check
+from raftd.client.calls.base import AwaitedJob, Call, Page, check
 from raftd.client.core.pending_requests import FLUSH, ignore
 from raftd.client.core.reservations import Reservation
 from raftd.client.errors import NotFound, Refused, StaleToken
@@ -217,7 +215,7 @@ def peek_by_id_or_key(id: int | None, tube: str, key: Key | None) -> Call[JobInf
     raise Refused("peek requires either an id, or both tube and unique")
 
 
-def read_unique(
+def read_unique[T](
     tube: str, key: Key, convert: Callable[[w.JobFound], T], includes_history: bool = False
 ) -> Call[T]:
     tube, key = arguments.tube(tube), arguments.key("unique", key)

@@ -4,18 +4,14 @@ Each class lists the options that some methods share, and such a method takes th
 `**options: Unpack[...]`. `to_put` in `puts.py` converts them to the operation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from inspect import Parameter, signature
-from typing import Any, Literal, TypedDict, TypeVar, cast
+from typing import Any, Literal, TypedDict, cast
 
 from raftd.client.calls.arguments import Key
 from raftd.client.retry import Duration
 from raftd.protocol.schema.operations import LinkKeys
-
-Method = TypeVar("Method", bound=Callable[..., object])
 
 Until = Literal["deleted", "reserved", "forgotten"]
 
@@ -115,7 +111,9 @@ def check_options(options: JobOptions, kind: type[JobOptions]) -> AllOptions:
     return cast(AllOptions, options)
 
 
-def show_options(kind: type[JobOptions]) -> Callable[[Method], Method]:
+def show_options[Method: Callable[..., object]](
+    kind: type[JobOptions],
+) -> Callable[[Method], Method]:
     """Return a decorator that replaces `**options` in a method's signature with those of `kind`.
 
     Type checkers expand `Unpack` themselves, but `help`, `inspect` and `unittest.mock` do not. The
@@ -126,7 +124,7 @@ def show_options(kind: type[JobOptions]) -> Callable[[Method], Method]:
             name,
             Parameter.KEYWORD_ONLY,
             default=_DEFAULTS.get(name),
-            annotation=annotation.__forward_arg__,
+            annotation=annotation,
         )
         for name, annotation in kind.__annotations__.items()
     ]

@@ -4,8 +4,6 @@
 `raftd/server/jobs/placement.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 from datetime import datetime
@@ -22,7 +20,7 @@ from raftd.client.calls.arguments import (
     whole_number,
 )
 from raftd.client.calls.attempts import current_attempt
-from raftd.client.calls.base import Call, T
+from raftd.client.calls.base import Call
 from raftd.client.calls.put_options import AllOptions
 from raftd.client.errors import KeyReused, NotFound, Refused, TubeFull
 from raftd.client.results import UniquePutResult
@@ -105,7 +103,7 @@ def put_unique(tube: str, body: bytes, options: AllOptions) -> Call[UniquePutRes
     return _to_call(operation, lambda reply: UniquePutResult(reply.first, not reply.is_repeat))
 
 
-def _to_call(put: operations.Put, convert: Callable[[r.InsertedMany], T]) -> Call[T]:
+def _to_call[T](put: operations.Put, convert: Callable[[r.InsertedMany], T]) -> Call[T]:
     if (attempt := current_attempt.get()) is not None:
         attempt.job_put(put.tube)
     return Call(put, r.InsertedMany, convert, partial(_reject_put, put))

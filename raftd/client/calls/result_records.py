@@ -1,7 +1,5 @@
 """Calls on the result records in which the frameworks store results (`brokers/result_store.py`)."""
 
-from __future__ import annotations
-
 from typing import TypedDict
 
 from raftd.client.calls import arguments

@@ -5,8 +5,6 @@ that acts on the absence of something must therefore check `ReadRights` first. T
 user's own grants, so they reveal nothing about other users.
 """
 
-from __future__ import annotations
-
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Calls that change and read schedules."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from functools import partial

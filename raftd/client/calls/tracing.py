@@ -4,8 +4,6 @@ A program that has configured tracing has imported OpenTelemetry. Other programs
 through this module, even if it is installed.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable
@@ -16,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import asdict, replace
 
-from raftd.client.calls.base import Call, T
+from raftd.client.calls.base import Call
 from raftd.client.errors import describe_error
 from raftd.client.results import JobView
 from raftd.client.verdicts import Snooze
@@ -102,7 +100,7 @@ def _record_error(span: Span, error: BaseException) -> None:
     span.record_exception(error)
 
 
-class _TracedPut(Call[T], frozen=True, kw_only=True):
+class _TracedPut[T](Call[T], frozen=True, kw_only=True):
     """A put whose span ends with the call."""
 
     span: Span
@@ -124,7 +122,7 @@ class _TracedPut(Call[T], frozen=True, kw_only=True):
         self.span.end()
 
 
-def trace_put(call: Call[T]) -> Call[T]:
+def trace_put[T](call: Call[T]) -> Call[T]:
     """Start a producer span for the new jobs of a call, and add its context to their headers."""
     if (tracer := _find_tracer()) is None:
         return call

@@ -1,7 +1,5 @@
 """Calls for tubes, their policies and their dead letters. Times are in seconds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from functools import partial

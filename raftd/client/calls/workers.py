@@ -1,7 +1,5 @@
 """Calls that list workers and end their sessions."""
 
-from __future__ import annotations
-
 from raftd.client.calls.base import Call, Page
 from raftd.client.results import WorkerInfo
 from raftd.protocol.schema import operations

@@ -1,7 +1,5 @@
 """Calls for groups, parent jobs and successors. Times are in seconds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import Unpack

@@ -15,8 +15,6 @@ The simulator, whose addresses answer at once, calls `wants_connection` and `con
 dialing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from random import Random

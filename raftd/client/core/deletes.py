@@ -6,8 +6,6 @@ the unsent deletes are lost, and the cluster records the failed attempt for the 
 therefore sends its first deletes separately, so that a repeated crash is attributed correctly.
 """
 
-from __future__ import annotations
-
 from raftd.client.core.pending_requests import Done, find_expired_reservations
 from raftd.common.limits import MAX_CREDIT, MAX_JOBS_PER_OPERATION, SMALL_RESULT_BYTES
 from raftd.protocol.schema import operations

@@ -5,8 +5,6 @@ client that leaves cannot attach anywhere, and its session can end when the clus
 client therefore stays until a search on separate connections has found a node with a leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

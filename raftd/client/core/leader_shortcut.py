@@ -6,8 +6,6 @@ only a producer that makes a large share of all puts moves there. Job ids are co
 producer can compute its share from the ids in its replies.
 """
 
-from __future__ import annotations
-
 from raftd.client.core.node_choice import Nodes, Target
 
 #: Number of puts over which the share is measured. It doubles after each move, so a client moves

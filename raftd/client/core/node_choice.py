@@ -5,8 +5,6 @@ URL names the nodes that are near and reachable, whereas a learned address can b
 or behind a firewall.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from math import inf

@@ -12,8 +12,6 @@ original order, with new ids. They fail only after all known nodes have been tri
 can overtake such puts, so a flush and the close of a parent wait for the replies to earlier puts.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The jobs that a client has reserved: their state, renewal, progress and completion."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence

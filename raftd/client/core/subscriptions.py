@@ -1,7 +1,5 @@
 """A client's subscriptions: pushed jobs, prefetching, and the credit that limits it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -5,8 +5,6 @@ cannot observe the progress, because the buffers of kernels and proxies accept t
 therefore first suspects the node, which keeps failovers fast, and then the link.
 """
 
-from __future__ import annotations
-
 #: The rate of the slowest supported link, in bytes per second.
 _MIN_BYTES_PER_S = 4 << 10
 #: The size from which a request takes over a second on such a link.

@@ -4,8 +4,6 @@ A wait is a series of short requests. A node holds a limited number of requests 
 waits beyond that limit poll, until an earlier wait ends and makes room.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from math import ceil, inf

@@ -5,8 +5,6 @@ method of the core. A subclass connects to a node, passes bytes to and from the 
 when its next timer is due, and lets a caller wait for a reply.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import time
@@ -17,10 +15,10 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from math import inf
 from random import SystemRandom
-from typing import Any, TypeVarTuple
+from typing import Any
 from weakref import WeakSet, ref
 
-from raftd.client.calls.base import AwaitedJob, Call, T
+from raftd.client.calls.base import AwaitedJob, Call
 from raftd.client.calls.jobs import conclude
 from raftd.client.core.connection import check_name, log
 from raftd.client.core.core import END_TIMEOUT_S, Core
@@ -41,9 +39,8 @@ from raftd.protocol.schema import operations
 from raftd.protocol.schema import replies as r
 from raftd.protocol.wire.client import Members, MembersRequest
 
-Arguments = TypeVarTuple("Arguments")
 #: The class of a client's jobs. Its arguments are the client and the reservation.
-JobType = Callable[[Any, Reservation], T]
+type JobType[T] = Callable[[Any, Reservation], T]
 #: Calls, each with the callback that receives its reply.
 Submissions = Sequence[tuple[Call[object], Done]]
 
@@ -191,7 +188,9 @@ class Driver(ABC):
         """Raise ValueError if the TLS files are unusable. They are reloaded for each connection."""
         files.context()
 
-    def _invoke(self, method: Callable[[*Arguments, float], T], *arguments: *Arguments) -> T:
+    def _invoke[*Arguments, T](
+        self, method: Callable[[*Arguments, float], T], *arguments: *Arguments
+    ) -> T:
         """Call a core method with the current time as its last argument, and send the output."""
         with self._lock:
             result = method(*arguments, self._now_s)
@@ -350,7 +349,7 @@ class Driver(ABC):
         while self._abandoned:
             self._unsubscribe(self._abandoned.popitem()[0])
 
-    def _take(self, subscription: Subscription, job_type: JobType[T]) -> T | None:
+    def _take[T](self, subscription: Subscription, job_type: JobType[T]) -> T | None:
         """Return the next prefetched job, or None. Raises RaftdError if the subscription failed."""
         if subscription.is_suspended:
             self._invoke(self._resume, subscription)

@@ -4,10 +4,8 @@ Their methods never wait for the cluster, so they are the same for all three cli
 in `asynchronous.py`, and the files that are generated from it, add the methods that wait.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Generic, NoReturn, TypeVar
+from typing import NoReturn
 
 from raftd.client.calls import arguments
 from raftd.client.calls import jobs as job_calls
@@ -21,16 +19,13 @@ from raftd.client.results import JobView
 from raftd.client.verdicts import VERDICTS
 from raftd.protocol.schema import operations
 
-ClientT = TypeVar("ClientT", bound=Driver, covariant=True)
-SubscriptionT = TypeVar("SubscriptionT", bound=Subscription, covariant=True)
-
 
 def raise_error(error: Exception) -> NoReturn:
     """Raise in an expression, so that no statement separates taking a job from returning it."""
     raise error
 
 
-class JobHandle(JobView, Generic[ClientT]):
+class JobHandle[ClientT: Driver](JobView):
     """The state and the callbacks of a reserved job."""
 
     #: The spans of the open `with` blocks.
@@ -159,7 +154,7 @@ class JobHandle(JobView, Generic[ClientT]):
         return False
 
 
-class SubscriptionHandle(Generic[ClientT, SubscriptionT]):
+class SubscriptionHandle[ClientT: Driver, SubscriptionT: Subscription]:
     """The settings of a subscription, which ends when this object is freed."""
 
     def __init__(self, client: ClientT, subscription: SubscriptionT) -> None:

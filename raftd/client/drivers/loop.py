@@ -1,7 +1,5 @@
 """Connection and timer handling shared by the asyncio and Twisted clients."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -7,8 +7,6 @@ takes its lock. It appends a callback to a queue, which is atomic, and the callb
 in another thread. Other threads cannot be interrupted, so they call the core directly.
 """
 
-from __future__ import annotations
-
 import os
 import queue
 import sys
@@ -17,7 +15,6 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from raftd.client.calls.base import T
 from raftd.client.errors import Unreachable
 
 #: The reason why a call fails in a finalizer that runs after Python has stopped the I/O thread.
@@ -59,7 +56,7 @@ class Mailbox:
         elif wakes:
             self._wake()
 
-    def call(self, callback: Callable[[], T]) -> T:
+    def call[T](self, callback: Callable[[], T]) -> T:
         """Queue a callback, and return its result or raise its exception."""
         # The I/O thread does not run while the interpreter exits, or in a forked process.
         if sys.is_finalizing():

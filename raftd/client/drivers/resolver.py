@@ -1,7 +1,5 @@
 """Lookups of host names in the background."""
 
-from __future__ import annotations
-
 import socket
 import threading
 

@@ -1,7 +1,5 @@
 """The search for a node that knows a leader. `core/leader_search.py` explains its purpose."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -43,7 +41,7 @@ def _knows_leader(
 ) -> bool:
     try:
         ips = [target.ip] if target.ip else find_ips(target.host)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
     for ip in ips:
         with (

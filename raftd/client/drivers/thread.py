@@ -6,8 +6,6 @@ which passes its work to the I/O thread (`mailbox.py` explains why). This module
 exit of the process, and rejects calls in a forked process.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import queue
@@ -19,16 +17,16 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Self, TypeVar, cast
+from typing import Self, cast
 
-from raftd.client.calls.base import Call, T
+from raftd.client.calls.base import Call
 from raftd.client.calls.jobs import flush
 from raftd.client.core.connection import Dial, log
 from raftd.client.core.core import END_TIMEOUT_S
 from raftd.client.core.deletes import can_batch
 from raftd.client.core.pending_requests import Done, ignore
 from raftd.client.core.reservations import Reservation, Subscription
-from raftd.client.drivers.base import DEFAULT_TIMEOUT_S, Arguments, Driver, JobType, Submissions
+from raftd.client.drivers.base import DEFAULT_TIMEOUT_S, Driver, JobType, Submissions
 from raftd.client.drivers.handles import JobHandle
 from raftd.client.drivers.mailbox import EXITING, Mailbox
 from raftd.client.drivers.resolver import LOOKUP_POLL_S
@@ -49,7 +47,6 @@ _MIN_WAIT_S = 0.001
 _SHORT_JOB_S = 0.001
 
 ThreadSubscription = Subscription
-_Job = TypeVar("_Job", bound=JobHandle[Driver])
 
 #: Clients that `ThreadDriver.shared` has returned, by process id, arguments and $RAFTD_TOKEN.
 _shared: dict[tuple[int, str, int, object, str | None], ThreadDriver] = {}
@@ -205,7 +202,9 @@ class ThreadDriver(Driver):
                 "create another client in this thread"
             )
 
-    def _invoke(self, method: Callable[[*Arguments, float], T], *arguments: *Arguments) -> T:
+    def _invoke[*Arguments, T](
+        self, method: Callable[[*Arguments, float], T], *arguments: *Arguments
+    ) -> T:
         if self._mailbox.is_needed():
             return self._mailbox.call(partial(super()._invoke, method, *arguments))
         return super()._invoke(method, *arguments)
@@ -223,7 +222,7 @@ class ThreadDriver(Driver):
         if not self.core.expects_reply:
             self._wake()
 
-    def _call(self, call: Call[T]) -> T:
+    def _call[T](self, call: Call[T]) -> T:
         """Send a request and return its result."""
         if self._mailbox.is_in_core or threading.current_thread() is self._thread:
             raise RuntimeError("cannot call client methods from a client callback or a finalizer")
@@ -330,7 +329,7 @@ class ThreadDriver(Driver):
             self._consumers.discard(woken)
             woken.put(None)
 
-    def _take(self, subscription: Subscription, job_type: JobType[T]) -> T | None:
+    def _take[T](self, subscription: Subscription, job_type: JobType[T]) -> T | None:
         if not self._mailbox.is_needed():
             return super()._take(subscription, job_type)
         reservation = None
@@ -362,14 +361,14 @@ class ThreadDriver(Driver):
         mailbox.post(partial(self.core.deliver, subscription, taken, self._now_s), wakes=False)
         return not taken.lost
 
-    def _next(
-        self, subscription: Subscription, job_type: JobType[_Job], timeout_s: float | None = None
-    ) -> _Job | None:
+    def _next[Job: JobHandle[Driver]](
+        self, subscription: Subscription, job_type: JobType[Job], timeout_s: float | None = None
+    ) -> Job | None:
         """Wait for the next job. Return None if the subscription has ended. Raises TimeoutError."""
         deadline_s = inf if timeout_s is None else self._now_s + timeout_s
         self._check_process()
         self._check_can_wait()
-        job: _Job | None = None
+        job: Job | None = None
         try:
             while not self.core.is_closed and not subscription.is_closed:
                 if (job := self._take(subscription, job_type)) is not None:

@@ -1,13 +1,11 @@
 """I/O driver for the Twisted client, a Service that can be added to an application."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine
 from functools import wraps
 from inspect import signature
-from typing import Any, NoReturn, ParamSpec
+from typing import Any, NoReturn
 
 from twisted.application.service import Service
 from twisted.internet.address import IPv4Address, IPv6Address
@@ -19,11 +17,11 @@ from twisted.python import runtime
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from raftd.client.calls.base import Call, T
+from raftd.client.calls.base import Call
 from raftd.client.core.connection import Dial
 from raftd.client.core.node_choice import PendingName
 from raftd.client.core.reservations import Subscription
-from raftd.client.drivers.base import DEFAULT_TIMEOUT_S, Arguments, JobType
+from raftd.client.drivers.base import DEFAULT_TIMEOUT_S, JobType
 from raftd.client.drivers.loop import Cancellable, LoopDriver
 from raftd.client.drivers.resolver import start_lookup
 from raftd.client.errors import Refused
@@ -32,10 +30,8 @@ from raftd.common.textfile import read_bytes
 from raftd.protocol.connection.lookup import order_ips
 from raftd.protocol.connection.tls import TlsFiles, to_server_name
 
-P = ParamSpec("P")
 
-
-def as_deferred(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Deferred[T]]:
+def as_deferred[**P, T](function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Deferred[T]]:
     """Make a coroutine function return a Deferred.
 
     Refused is raised immediately, and so is TypeError if the arguments do not match the signature
@@ -66,7 +62,9 @@ def _accepts(
     return True
 
 
-def as_deferred_list(function: Callable[P, AsyncIterator[T]]) -> Callable[P, Deferred[list[T]]]:
+def as_deferred_list[**P, T](
+    function: Callable[P, AsyncIterator[T]],
+) -> Callable[P, Deferred[list[T]]]:
     """Make an asynchronous generator function return a Deferred with a list of all items."""
 
     async def collect(items: AsyncIterator[T]) -> list[T]:
@@ -170,7 +168,9 @@ class TwistedDriver(LoopDriver, Service):
 
     # -- calls --------------------------------------------------------------------------------
 
-    def _invoke(self, method: Callable[[*Arguments, float], T], *arguments: *Arguments) -> T:
+    def _invoke[*Arguments, T](
+        self, method: Callable[[*Arguments, float], T], *arguments: *Arguments
+    ) -> T:
         result = super()._invoke(method, *arguments)
         if self.core.has_urgent_output:
             self._send_now()
@@ -181,7 +181,7 @@ class TwistedDriver(LoopDriver, Service):
         if isinstance(self._stream, _Connection):
             self._stream.send_now()
 
-    def _call(self, call: Call[T]) -> Deferred[T]:
+    def _call[T](self, call: Call[T]) -> Deferred[T]:
         """Send a request and return its result."""
 
         def cancelled(deferred: Deferred[object]) -> None:
@@ -211,7 +211,7 @@ class TwistedDriver(LoopDriver, Service):
     ) -> TwistedSubscription:
         return TwistedSubscription(self, tubes, prefetch, concurrency)
 
-    def _next(
+    def _next[T](
         self,
         subscription: TwistedSubscription,
         job_type: JobType[T],

@@ -1,7 +1,5 @@
 """The limits of a container."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

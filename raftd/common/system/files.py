@@ -1,7 +1,5 @@
 """Durable writes, the page cache, and files without a name. This module also works on Windows."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -1,7 +1,5 @@
 """The memory of processes, and the allocator of the C library."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

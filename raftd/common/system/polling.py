@@ -1,7 +1,5 @@
 """Waiting for sockets on any operating system."""
 
-from __future__ import annotations
-
 import select
 import selectors
 from collections.abc import Mapping

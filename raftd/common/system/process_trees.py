@@ -9,8 +9,6 @@ it even with an empty environment or a plain fork, and it is too large to have a
 `raftd/work/commands/guard.py` runs this file as a script, so it imports only the standard library.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

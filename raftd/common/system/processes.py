@@ -1,7 +1,5 @@
 """Attributes and limits of the current process, and the clock that it shares with later ones."""
 
-from __future__ import annotations
-
 import ctypes
 import resource
 import sys

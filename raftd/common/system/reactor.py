@@ -4,8 +4,6 @@ On macOS, Twisted's default is select, which fails with descriptors above 1,023.
 can be tested on Linux.
 """
 
-from __future__ import annotations
-
 import sys
 
 if sys.platform == "linux":

@@ -1,7 +1,5 @@
 """Options and queries of TCP sockets."""
 
-from __future__ import annotations
-
 import select
 import socket
 import sys

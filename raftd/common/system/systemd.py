@@ -1,7 +1,5 @@
 """Notifications to systemd (sd_notify(3)). They have no effect under other supervisors."""
 
-from __future__ import annotations
-
 import os
 import socket
 import time

@@ -1,7 +1,5 @@
 """Raise an exception in another thread."""
 
-from __future__ import annotations
-
 import ctypes
 
 

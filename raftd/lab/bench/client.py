@@ -5,8 +5,6 @@ With the client protocol, jobs are put in batches and received through subscript
 Each measurement uses a fresh cluster, because leftover jobs would make snapshots expensive.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -6,8 +6,6 @@ session holds 100,000 reservations. Batches are as large as a gateway permits. W
 entry's budget is deferred to later entries, which are also measured.
 """
 
-from __future__ import annotations
-
 import gc
 import time
 from collections.abc import Callable, Iterable, Iterator

@@ -5,8 +5,6 @@ repeats this for several cluster and message sizes on one machine. After the put
 every node has all messages.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

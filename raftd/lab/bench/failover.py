@@ -6,8 +6,6 @@ clients, from just before the fault until puts succeed again. The next fault wai
 leader accepts puts, because two missing nodes would leave no majority.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

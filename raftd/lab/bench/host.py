@@ -1,7 +1,5 @@
 """Properties of the machine that affect the results: the Python build and the disk."""
 
-from __future__ import annotations
-
 import os
 import platform
 import statistics

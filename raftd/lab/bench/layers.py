@@ -5,8 +5,6 @@ plain Python loop performs in the same time. The baseline is stored as a number 
 depends less on the machine.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable

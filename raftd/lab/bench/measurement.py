@@ -1,7 +1,5 @@
 """Measure one round: run load generators against a server, and verify their results."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Present `raftd bench` results as tables, JSON and plots."""
 
-from __future__ import annotations
-
 import math
 import sys
 from pathlib import Path
@@ -123,7 +121,7 @@ def show_summary(
         rates.add_row(name, *map(_format_rate, results))
         if name != baseline:
             baselines = (measured[row, baseline] for row in rows)
-            ratios.add_row(name, *map(_format_ratio, baselines, results))
+            ratios.add_row(name, *map(_format_ratio, baselines, results, strict=False))
         if results[0].snapshots:
             snapshots.add_row(name, *(", ".join(map(str, result.snapshots)) for result in results))
     for table in (guarantees, rates, ratios, snapshots):

@@ -1,7 +1,5 @@
 """Result types for `raftd bench`: rows, rounds and their medians."""
 
-from __future__ import annotations
-
 import operator
 import statistics
 from collections import Counter

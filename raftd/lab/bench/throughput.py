@@ -4,8 +4,6 @@ Machine and disk speeds fluctuate, so for a fair comparison the servers are meas
 the same disk. Each result row uses fresh servers with no leftover data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial

@@ -1,7 +1,5 @@
 """`raftd bench worker`: the throughput of one Python worker whose jobs do nothing."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from statistics import median

@@ -3,8 +3,6 @@
 Each of the three measurements uses a fresh cluster of three nodes, with TLS, a user and policies.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -144,7 +142,7 @@ def _measure_groups(server: RaftdServer, options: WorkflowOptions) -> Iterator[_
     yield "cycles/s without groups", f"{plain:,.0f}"
     yield f"cycles/s with {options.groups:,} ordered groups", f"{ordered:,.0f}"
     # The machine's speed changes less between adjacent rounds than during the whole run.
-    ratio = median(map(truediv, rates[_ORDERED], rates[_PLAIN]))
+    ratio = median(map(truediv, rates[_ORDERED], rates[_PLAIN], strict=False))
     yield "median ratio of adjacent rounds", f"{ratio:.0%}"
 
 

@@ -1,11 +1,9 @@
 """Records of the jobs in `control_clients.py`, and the checks of these records."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 
@@ -14,8 +12,6 @@ from raftd.lab.chaos.workload import Effect
 from raftd.lab.sim.checks.recorded_calls import RecordedCall
 from raftd.protocol.schema import operations
 from raftd.protocol.schema import replies as r
-
-_S = TypeVar("_S", bound=msgspec.Struct)
 
 MAX_ATTEMPTS = 2
 
@@ -89,7 +85,7 @@ def _agrees(job: ControlledJob, result: JobResult) -> bool:
     return (job.course, result.outcome) in (("expire", "expired"), ("remove", "removed"))
 
 
-def _decode(value: list[Any] | None, kind: type[_S]) -> _S | None:
+def _decode[S: msgspec.Struct](value: list[Any] | None, kind: type[S]) -> S | None:
     """Return a recorded struct, or None if it has another type."""
     is_kind = value is not None and value[0] == kind.__struct_config__.tag
     return msgspec.convert(value, kind) if is_kind else None

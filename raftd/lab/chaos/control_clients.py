@@ -4,8 +4,6 @@ Each producer puts a job, perhaps cancels it, and waits for it without a timeout
 whether the worker succeeds, fails or hangs. `control_checks.py` checks their records.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable

@@ -5,8 +5,6 @@ not exceed its tube's attempt limit. A schedule must put exactly one job per sec
 replies are recorded as in `python_clients.py`, so the model also checks unique keys.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable

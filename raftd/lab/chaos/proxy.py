@@ -6,8 +6,6 @@ connection. Links can be slowed down or cut. A cut link either buffers frames un
 as TCP does when packets are lost, or drops them, which Raft must also tolerate.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable
 from itertools import permutations

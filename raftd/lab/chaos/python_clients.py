@@ -4,8 +4,6 @@ Producers are threads that use `Client`; workers are asyncio tasks that use `Asy
 client records its wire-level requests and replies for comparison with the results that it reports.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

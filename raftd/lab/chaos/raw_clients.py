@@ -5,8 +5,6 @@ to a random node, resumes its session and resends pending requests. If the sessi
 client starts a new one, and the outcome of those requests remains unknown.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from random import Random

@@ -6,8 +6,6 @@ sequentially. Finally, the nodes' logs are compared with each other and with the
 and replies.
 """
 
-from __future__ import annotations
-
 import logging
 import shutil
 import signal

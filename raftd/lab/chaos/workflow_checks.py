@@ -4,8 +4,6 @@ The checks use only what the clients have seen: reservation tokens, which increa
 the clock of the process in which all clients run.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field

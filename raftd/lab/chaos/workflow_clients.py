@@ -4,8 +4,6 @@ Each feature has one producer. The workers are shared, and fail at random. A job
 followed by the names of the steps after it. `workflow_checks.py` checks the records.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """The threads and recording clients that the workloads of `raftd chaos` have in common."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -94,7 +92,7 @@ def perform(change: Callable[[], object]) -> Effect:
     """Request a change of a job once, and return whether it has taken effect."""
     try:
         change()
-    except (NotFound, LostReservation):
+    except NotFound, LostReservation:
         return "no"
     except UNKNOWN_OUTCOME_ERRORS:
         return "unknown"

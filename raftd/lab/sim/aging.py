@@ -4,8 +4,6 @@ Each initial node starts from a snapshot of an empty queue. The counters are so 
 boundary that most runs pass it.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from raftd.lab.sim.model.queue import Model

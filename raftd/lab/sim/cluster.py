@@ -3,8 +3,6 @@
 Messages and disk writes take 0.5 ms, clocks are exact, and a cut link loses messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -1,7 +1,5 @@
 """Track disk damage during a run to decide whether a failed startup is expected."""
 
-from __future__ import annotations
-
 #: The kind of damage that affects only entries that are in the snapshot.
 COVERED = "covered segment"
 

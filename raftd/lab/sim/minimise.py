@@ -1,7 +1,5 @@
 """Reduce a plan to the events needed to reproduce a failure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftd.lab.sim.plan import Event

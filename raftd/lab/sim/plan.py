@@ -5,8 +5,6 @@ the bugs that others would expose. Events are generated in advance so that `mini
 them selectively.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 from typing import Any, Literal

@@ -5,8 +5,6 @@ checked after every step. The faults then stop, and the cluster must recover
 (`checks/final/convergence.py`). Some seeds end with a phase in which one fault lasts (`lasting/`).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from traceback import format_exception
 

@@ -1,7 +1,5 @@
 """The simulated world: nodes, disks, clocks, network, clients and checks."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

@@ -1,7 +1,5 @@
 """The parts that all seeded scenarios share: time, random numbers and the trace."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections import Counter
 from collections.abc import Callable

@@ -1,13 +1,11 @@
 """A blocking connection to a node, with per-request timeouts."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import Self, TypeVar
+from typing import Self
 
 from raftd.common.addresses import format_address
 from raftd.common.errors import (
@@ -33,8 +31,6 @@ from raftd.protocol.connection.url import HostPort, url_or_default
 from raftd.protocol.schema.levels import FEATURE_LEVEL
 from raftd.protocol.wire import client as w
 from raftd.protocol.wire.frames import FrameDecoder
-
-_T = TypeVar("_T")
 
 _RECV_BYTES = 64 << 10
 _HELLO_TIMEOUT_S = 5.0
@@ -135,7 +131,7 @@ class AdminConnection:
         except OSError as error:
             raise NoReply(describe_connection_error(error)) from None
 
-    def _receive(self, decode: Callable[[bytes], _T], timeout_s: float) -> _T:
+    def _receive[T](self, decode: Callable[[bytes], T], timeout_s: float) -> T:
         deadline_s = time.monotonic() + timeout_s
         try:
             while (body := self._decoder.next_frame()) is None:

@@ -1,7 +1,5 @@
 """Client credentials: a token, or a user name and a password. Certificates are in `tls.py`."""
 
-from __future__ import annotations
-
 import logging
 import os
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The IP addresses of a host name."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable
 

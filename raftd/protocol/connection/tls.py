@@ -3,15 +3,13 @@
 The ssl module is imported only when TLS is used, because its import is slow.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftd.common.system.polling import READ, WRITE, wait_until_ready
 from raftd.protocol.connection.url_parameters import (
@@ -24,8 +22,6 @@ from raftd.protocol.connection.url_parameters import (
 if TYPE_CHECKING:
     import ssl
 
-_A = TypeVar("_A")
-_R = TypeVar("_R")
 
 _FORWARD_BYTES = 64 << 10
 #: Seconds to wait for a TCP connection. The kernel accepts it even if the node is busy.
@@ -169,7 +165,7 @@ def _load_blocking_errors() -> tuple[type[OSError], ...]:
     return ssl.SSLWantReadError, ssl.SSLWantWriteError
 
 
-def _call_nonblocking(call: Callable[[_A], _R], argument: _A) -> _R:
+def _call_nonblocking[A, R](call: Callable[[A], R], argument: A) -> R:
     """Call a TLS socket method. Raises BlockingIOError if it would block."""
     try:
         return call(argument)

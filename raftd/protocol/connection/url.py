@@ -1,7 +1,5 @@
 """Cluster URLs: raftd://HOST[:PORT],HOST[:PORT],…, or raftds:// with TLS."""
 
-from __future__ import annotations
-
 import os
 
 from raftd.common.addresses import parse_address

@@ -1,7 +1,5 @@
 """Cluster URL parameters: file names for TLS and credentials, a user name, and `discover`."""
 
-from __future__ import annotations
-
 import os
 from urllib.parse import parse_qsl
 

@@ -5,8 +5,6 @@ given to a step, a wait or a child. The prefix also has the number of a repeated
 a try: `step#2:NAME`, `error#2/3:NAME`. The application's name can contain any character.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import NamedTuple

@@ -9,8 +9,6 @@ those for sessions and users, those that only a node sends (such as `BulkPut` an
 those that operations have replaced. The last group is sent only by `fallback.py`.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

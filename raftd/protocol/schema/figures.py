@@ -1,7 +1,5 @@
 """The figures of a tube, as a node reports them to clients."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 

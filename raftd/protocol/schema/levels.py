@@ -15,15 +15,11 @@ The constants are for code that knows only a level, such as that of a client. Th
 entries are applied at each level are in `raftd/server/jobs/levels/rules.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
-from typing import Any, NamedTuple, TypeVar, cast, get_args
+from typing import Any, NamedTuple, cast, get_args
 
 from msgspec import Struct, structs
-
-_T = TypeVar("_T")
 
 #: The newest feature level that this version supports. A feature that an older version would reject
 #: or apply differently is assigned a level, and is used only when the cluster has reached it
@@ -109,7 +105,7 @@ def required_level(value: object) -> int:
     return level
 
 
-def downgrade(value: _T, level: int) -> _T:
+def downgrade[T](value: T, level: int) -> T:
     """Return `value` without the fields that a reader at feature level `level` would reject.
 
     Optional fields are removed even if the reader would ignore them. Otherwise, only the newer
@@ -118,7 +114,7 @@ def downgrade(value: _T, level: int) -> _T:
     Use the result only for encoding: shortened structs are replaced by lists.
     """
     if isinstance(value, list | tuple):
-        return cast(_T, [downgrade(item, level) for item in value])
+        return cast(T, [downgrade(item, level) for item in value])
     if not isinstance(value, Struct) or _find_max_level(type(value)) <= level:
         return value
     config = value.__struct_config__
@@ -128,7 +124,7 @@ def downgrade(value: _T, level: int) -> _T:
             break
         item = getattr(value, field.name)
         items.append(downgrade(item, level) if field.max_level > level else item)
-    return cast(_T, items)
+    return cast(T, items)
 
 
 def find_hidden_fields(value: Struct, level: int) -> dict[str, Any]:

@@ -5,8 +5,6 @@ progress. Each has a request id and is executed once, even if the client sends i
 connections (docs/reference/protocol.md: Sessions). Times are durations in milliseconds of log time.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, NamedTuple
 
 import msgspec

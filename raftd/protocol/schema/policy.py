@@ -1,7 +1,5 @@
 """Tube policies as stored in the log, with times in milliseconds of log time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Annotated, Literal
 from zlib import crc32

@@ -3,8 +3,6 @@
 Tags 40 to 52 and 57 to 59 are reserved for `wire/client/`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Literal
 

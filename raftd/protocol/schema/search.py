@@ -1,7 +1,5 @@
 """The conditions of a search for jobs."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

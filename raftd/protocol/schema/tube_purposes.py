@@ -1,7 +1,5 @@
 """The names of the tubes in which the framework brokers store data instead of work."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Literal
 

@@ -3,8 +3,6 @@
 Times are in milliseconds of log time.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Annotated, Literal
 

@@ -1,7 +1,5 @@
 """The ids of workers, which a cluster never reuses."""
 
-from __future__ import annotations
-
 import re
 
 #: The node, the incarnation of its gateway, and the number of the session. A client session belongs

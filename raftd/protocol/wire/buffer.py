@@ -1,7 +1,5 @@
 """A receive buffer that keeps data in the chunks it arrived in."""
 
-from __future__ import annotations
-
 import re
 import struct
 

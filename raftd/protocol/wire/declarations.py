@@ -5,8 +5,6 @@ between that and its own, so an option that was removed from the code is reset, 
 operator has changed stays until the code changes it too.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from msgspec.structs import asdict, replace

@@ -5,8 +5,6 @@ Python clients still send it, for older nodes. Their released versions compute t
 it must not change for the options that they know.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import blake2b
 

@@ -5,10 +5,7 @@ identifies the protocol, one byte for the protocol version, and a struct. Each l
 one struct.
 """
 
-from __future__ import annotations
-
 import struct
-from typing import TypeVar
 
 import msgspec
 
@@ -16,7 +13,6 @@ from raftd.common.errors import UNDECODABLE, FrameError
 from raftd.common.limits import MAX_FRAME_BYTES, MAX_HELLO_FRAME_BYTES
 from raftd.protocol.wire.buffer import Buffer
 
-_T = TypeVar("_T")
 _LENGTH = struct.Struct(">I")
 #: The first two bytes of a TLS handshake. No valid hello starts with them, because its length would
 #: exceed the limit.
@@ -30,7 +26,7 @@ def frame(body: bytes) -> bytes:
     return _LENGTH.pack(len(body)) + body
 
 
-def decode_body(body: bytes, kind: type[_T], name: str = "frame") -> _T:
+def decode_body[T](body: bytes, kind: type[T], name: str = "frame") -> T:
     """Decode MessagePack. Raises FrameError, whose message refers to the data as `name`."""
     try:
         return msgspec.msgpack.decode(body, type=kind)

@@ -1,7 +1,5 @@
 """The size limits of the new jobs in one request, for the client protocol and HTTP."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A joining node sends a request to a peer listener in place of a hello, and recei
 the receiver is already a member, it first sends a hello, which the joining node ignores.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -4,8 +4,6 @@ The parser buffers received bytes until the caller requests the next command, so
 throttle a connection. Bodies of rejected jobs are skipped without being buffered.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from operator import le
@@ -85,7 +83,7 @@ def _numbers(*maxima: int) -> _Parser:
         if match is None:
             return None
         numbers = tuple(map(int, match.groups()))
-        return numbers if all(map(le, numbers, maxima)) else None
+        return numbers if all(map(le, numbers, maxima, strict=False)) else None
 
     return parse
 

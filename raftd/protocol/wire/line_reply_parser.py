@@ -1,7 +1,5 @@
 """The replies of the line protocol, as a client receives them."""
 
-from __future__ import annotations
-
 #: A reply size with this many digits or more is invalid.
 _SIZE_DIGITS = 12
 #: Prefixes of replies whose line ends with the size of the data that follows it.

@@ -4,8 +4,6 @@ A connection starts with a hello from each node. It then carries Raft messages, 
 hashes of the state, and requests for clocks, statuses and bodies.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Annotated
 

@@ -1,10 +1,8 @@
 """The format of tube policies in the API and in files, with times in seconds."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime
-from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
+from typing import Annotated, Any, Literal, get_args, get_origin
 
 import msgspec
 from msgspec import Meta, Struct
@@ -185,7 +183,6 @@ _TYPES = {
     "object": "a mapping",
     "null": "null",
 }
-_Document = TypeVar("_Document", bound=Struct)
 
 
 def parse_document(value: object) -> PolicyDocument:
@@ -193,7 +190,7 @@ def parse_document(value: object) -> PolicyDocument:
     return convert(value, PolicyDocument)
 
 
-def convert(value: object, kind: type[_Document]) -> _Document:
+def convert[Document: Struct](value: object, kind: type[Document]) -> Document:
     """Call `msgspec.convert`. Raises ValueError with a user-friendly message.
 
     An instance of `kind` is validated too, because its constructor accepts any value.

@@ -1,12 +1,10 @@
 """The format of schedules in the API and in files, with times in seconds."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Annotated, Any, Generic, Literal, Self, TypeVar
+from typing import Annotated, Any, Literal, Self
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -23,7 +21,6 @@ from raftd.protocol.wire.client import ScheduleInfo
 from raftd.protocol.wire.policy_document import Seconds, convert
 from raftd.protocol.wire.tube_names import TubeName
 
-_Time = TypeVar("_Time")
 _U32 = 0xFFFF_FFFF
 # A document omits a field if the field holds one of these objects. An equal number that was passed
 # or decoded is another object. `omit_defaults` in msgspec also compares by identity.
@@ -108,7 +105,7 @@ class ScheduleDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_de
     time_limit_s: TimeLimit | None = None
 
 
-class ScheduleState(Struct, Generic[_Time], frozen=True):
+class ScheduleState[Time](Struct, frozen=True):
     """A schedule and its state, as shown by the HTTP API, the Python clients and `--json`.
 
     `next` and `last` are the times of the next and previous occurrences, if known. `last_job` is
@@ -122,8 +119,8 @@ class ScheduleState(Struct, Generic[_Time], frozen=True):
     version: int
     schedule: ScheduleDocument
     is_paused: bool
-    next: _Time | None
-    last: _Time | None
+    next: Time | None
+    last: Time | None
     last_job: int
     put: int
     skipped: int
@@ -134,7 +131,7 @@ class ScheduleState(Struct, Generic[_Time], frozen=True):
     def from_schedule(
         cls,
         schedule: ScheduleInfo,
-        to_time: Callable[[int], _Time],
+        to_time: Callable[[int], Time],
         body_omitted: bool = False,
     ) -> Self:
         """Convert a schedule from its wire format. `to_time` converts Unix time in milliseconds."""

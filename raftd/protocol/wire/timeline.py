@@ -1,7 +1,5 @@
 """The steps, waits and children of a job in order, for the dashboard and for `raftd job`."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The characters and the length of a tube name, which are beanstalkd's in all protocols."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated
 

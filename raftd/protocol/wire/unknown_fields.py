@@ -5,8 +5,6 @@ that an older node never applies only part of an entry. Replies contain some of 
 client can safely ignore fields that it does not know.
 """
 
-from __future__ import annotations
-
 from msgspec import inspect
 
 
@@ -23,9 +21,9 @@ def drop_unknown_fields(value: object, kind: inspect.Type) -> object:
         case inspect.StructType(tag=tag, fields=fields), list() if tag in (None, *value[:1]):
             first = 0 if tag is None else 1
             types = (field.type for field in fields)
-            return [*value[:first], *map(drop_unknown_fields, value[first:], types)]
+            return [*value[:first], *map(drop_unknown_fields, value[first:], types, strict=False)]
         case inspect.TupleType(item_types=kinds), list():
-            return [*map(drop_unknown_fields, value, kinds)]
+            return [*map(drop_unknown_fields, value, kinds, strict=False)]
         case inspect.ListType(item_type=item), list():
             return [drop_unknown_fields(element, item) for element in value]
         case inspect.DictType(value_type=item), dict():

@@ -3,8 +3,6 @@
 The functions return a description of the first problem, or "" if the value is valid.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection
 from functools import cache, partial
@@ -108,7 +106,7 @@ def find_problem(value: operations.Operation | _Part) -> str:
     defaults, checks = _find_checks(type(value))
     fields = msgspec.structs.astuple(value)
     # Most fields have their defaults, and `compress` skips them faster than a loop would.
-    for index, name, check in compress(checks, map(is_not, fields, defaults)):
+    for index, name, check in compress(checks, map(is_not, fields, defaults, strict=False)):
         if check and fields[index] is not None and (problem := check(name, fields[index])):
             return problem
     if type(value) is operations.Unique and value.max_delay_ms and not value.replaces:

@@ -1,7 +1,5 @@
 """The JSON form of a worker, for HTTP and the command line."""
 
-from __future__ import annotations
-
 from typing import Self
 
 from msgspec import Struct

@@ -4,8 +4,6 @@ A backup is an ordinary snapshot file, followed by the body files that its metad
 dead space is blanked.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from functools import partial

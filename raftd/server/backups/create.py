@@ -1,7 +1,5 @@
 """Create a backup of a running cluster, or of a stopped node's data directory."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The jobs that are affected by a damaged body file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 
 from raftd.common.reporting import describe_jobs

@@ -1,7 +1,5 @@
 """Find and lock the data directory of a stopped node."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

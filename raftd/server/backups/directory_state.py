@@ -3,8 +3,6 @@
 The data directory is not changed. Bodies that are only in its log go to new body files elsewhere.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftd.common.errors import CommandRefused, TooOld

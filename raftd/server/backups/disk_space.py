@@ -1,7 +1,5 @@
 """Disk space for a backup, without using the space that a node on the same file system needs."""
 
-from __future__ import annotations
-
 import math
 import os
 import time

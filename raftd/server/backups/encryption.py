@@ -8,8 +8,6 @@ A chunk's nonce consists of its number and a last-chunk flag, and the header is 
 every chunk. This detects chunks that were removed, reordered or copied from another file.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterable, Iterator
@@ -39,7 +37,7 @@ def is_correct_passphrase(path: str, passphrase: bytes) -> bool:
     """Return whether the passphrase decrypts the last chunk of the file."""
     try:
         return is_encrypted(path) and bool(EncryptedFiles(path, passphrase))
-    except (CommandRefused, OSError):
+    except CommandRefused, OSError:
         return False
 
 
@@ -102,7 +100,7 @@ class EncryptedFiles(RealFileSystem):
             self._chunk = self._cipher.decrypt(
                 _nonce(number, number == self._chunks - 1), encrypted, self._header
             )
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise CommandRefused(
                 f"{self._path}: incorrect passphrase or damaged file. Nothing was changed"
             ) from None

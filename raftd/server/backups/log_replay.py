@@ -1,7 +1,5 @@
 """The state in a data directory: its snapshot, and the entries of its log applied to it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from raftd.raft.messages import Entry, EntryKind

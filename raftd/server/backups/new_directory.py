@@ -1,7 +1,5 @@
 """The data directory of a new cluster, which `raftd restore` and `raftd recover` create."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Detect a running node by its peer port."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 

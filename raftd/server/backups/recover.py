@@ -1,7 +1,5 @@
 """The diagnosis and the repairs of `raftd recover`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 

@@ -1,7 +1,5 @@
 """Create the data directory of a new cluster from a backup."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -154,7 +152,7 @@ def _read_state(fs: FileSystem, path: str, progress: Progress) -> tuple[Meta, St
     is_consistent = machine.bodies.files.keys() <= {file.number for file in meta.body_files}
     try:
         machine.close_all_sessions()
-    except (KeyError, IndexError):
+    except KeyError, IndexError:
         is_consistent = False
     if not is_consistent:  # although the checksums are valid
         raise CommandRefused(

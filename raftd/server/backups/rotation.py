@@ -5,8 +5,6 @@ removed, even if a cluster was recreated with the same name. The name also shows
 is incomplete, which cannot be seen in its content.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

@@ -3,8 +3,6 @@
 Intact files are kept as they are. The intact bodies of the other files go to new body files.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from random import SystemRandom

@@ -1,7 +1,5 @@
 """Temporary files that leave nothing readable behind, even if the command is killed."""
 
-from __future__ import annotations
-
 import os
 from tempfile import TemporaryFile
 

@@ -1,11 +1,9 @@
 """The backup that a running node serves, and its state if it has damaged body files."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Collection
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -37,7 +35,6 @@ SERVED_PATH = "the node's backup"
 _RETRY_S, _RETRY_INTERVAL_S = 10.0, 0.2
 #: Seconds between the reads that make the node keep the backup, which it does for a minute.
 _KEEP_ALIVE_S = 10.0
-_T = TypeVar("_T")
 
 
 class BackupSource(Protocol):
@@ -50,7 +47,7 @@ class BackupSource(Protocol):
     def connection(self) -> AdminConnection:
         """The connection to the current node."""
 
-    def request(self, request: Request, reply_type: type[_T]) -> _T:
+    def request[T](self, request: Request, reply_type: type[T]) -> T:
         """Send a request to the current node and return its reply. Raises RaftdError."""
 
     def use_next_node(self) -> bool:

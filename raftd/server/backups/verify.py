@@ -1,7 +1,5 @@
 """Verify the checksums of all files in a data directory."""
 
-from __future__ import annotations
-
 from raftd.common.errors import CorruptionError
 from raftd.server.backups.damaged_bodies import describe_damage, describe_file
 from raftd.server.storage.bodies import body_path

@@ -1,7 +1,5 @@
 """The options that `raftd serve` and `twistd raftd` share. This module is fast to import."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 DESCRIPTION = (

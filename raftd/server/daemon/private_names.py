@@ -4,8 +4,6 @@ Twisted can rename them in any release. Most are first used when a client connec
 check, all nodes of an upgraded cluster would start, and then fail.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 from pkgutil import resolve_name
@@ -76,7 +74,7 @@ def find_missing_names(path: str, names: tuple[str, ...]) -> list[str]:
     prefix = path.replace(":", ".")
     try:
         found = find_class_names(resolve_name(path))
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return [prefix]
     return [f"{prefix}.{name}" for name in names if name not in found]
 

@@ -1,7 +1,5 @@
 """Process management: startup errors, signals, health checks and systemd notifications."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -5,8 +5,6 @@ other nodes. An accidental second instance therefore fails to bind before it tou
 reactor starts after that, so clients are served only when everything is ready.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

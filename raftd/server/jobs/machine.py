@@ -6,8 +6,6 @@ entry's timestamp. Work per entry is limited (`work_budget.py`); if any remains,
 another entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from hashlib import sha256
 from itertools import chain, groupby

@@ -5,8 +5,6 @@ takes it out of the old state, and a function here then queues or removes it. Be
 the job is *dequeued*: it is in the job table, but in no queue, and must not be dispatched.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import repeat
 

@@ -3,8 +3,6 @@
 `now_ms` is the log time of the read, so that `time-left` is correct even in an idle cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import asdict
 

@@ -5,8 +5,6 @@ makes a job ready or lifts a limit on concurrency or rate therefore calls `dispa
 runs out of work units, the tube is listed in `Queue.undispatched`, and the next entry continues.
 """
 
-from __future__ import annotations
-
 from math import ceil
 
 from raftd.common.limits import MAX_CREDIT, MAX_DELIVERED_BYTES

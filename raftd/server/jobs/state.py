@@ -4,8 +4,6 @@ Everything that can affect a reply must be reachable from `Queue`, and be saved 
 derived from them. Otherwise, a node that has restarted would diverge from its peers.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Collection, Sequence
 from typing import Literal

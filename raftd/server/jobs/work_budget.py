@@ -19,8 +19,6 @@ An entry therefore costs at most `entry` units plus one operation.
 measures their duration.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import msgspec

@@ -6,8 +6,6 @@ that connected clients leave. Between iterations, the node handles ticks and pee
 client load cannot depose a leader.
 """
 
-from __future__ import annotations
-
 import select
 from collections import Counter, OrderedDict
 from collections.abc import Callable

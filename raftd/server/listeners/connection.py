@@ -6,8 +6,6 @@ by clients that send too many requests or do not read replies. `reply_budget.py`
 data of all connections together.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """The state that the listeners of a node share."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

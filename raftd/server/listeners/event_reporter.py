@@ -1,7 +1,5 @@
 """Reports node events to the log as text, and to `/events` as structured data."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ The listener uses neither TLS nor authentication, so it shares no handlers or co
 the HTTP listener.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from http import HTTPStatus

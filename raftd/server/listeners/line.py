@@ -5,8 +5,6 @@ and a read becomes a query. This node answers the rest alone. The protocol has n
 all three kinds pass through the connection's channel, which keeps their replies in order.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """A node's listening ports and outgoing connections, with TLS if it is configured."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ replaced as a whole. Nothing depends on it, so a node starts and runs even if it
 write the file.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Callable, Iterator

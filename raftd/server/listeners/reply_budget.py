@@ -8,8 +8,6 @@ A connection is counted only while the buffer of its transport is full, so that 
 socket accepts immediately cost nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol

@@ -4,8 +4,6 @@
 own. `overview` and `describe_problems` answer `raftd status`, and `own_status` the other members.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import resource

@@ -4,8 +4,6 @@ The node that received the request returns the result. Requests are not replicat
 fails, their outcome is `AdminOutcome.UNKNOWN`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Node configuration, excluding listener settings."""
 
-from __future__ import annotations
-
 import msgspec
 
 from raftd.common.limits import LIMITS, MIN_FREE_DISK_BYTES, TICK_MS, Limits

@@ -1,7 +1,5 @@
 """A node's interfaces to its process, its peers and operators."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import count
 from random import Random

@@ -5,8 +5,6 @@ the leader returns. A channel runs one read at a time, so pipelined reads would 
 But a round serves every read that arrived before it began (R21), so these reads need no other.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from heapq import heappop, heappush
 from itertools import count

@@ -7,13 +7,11 @@ and not per command. This module has no reactor and no sockets: the clock, trans
 source of random numbers are arguments, real or simulated.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial, wraps
 from math import inf
-from typing import TypeVar, cast
+from typing import cast
 
 from raftd.common.errors import Retired
 from raftd.common.limits import MAX_APPLY_BYTES
@@ -100,10 +98,8 @@ RELEASE_TIMEOUT_S = 0.25
 #: Maximum number of times an iteration collects Raft output before yielding to the reactor.
 _ROUNDS_PER_ITERATION = 4
 
-_Method = TypeVar("_Method", bound=Callable[..., None])
 
-
-def guarded(method: _Method) -> _Method:
+def guarded[Method: Callable[..., None]](method: Method) -> Method:
     """Decorate a `Node` method so that any exception, which is a bug, is fatal."""
 
     @wraps(method)
@@ -114,7 +110,7 @@ def guarded(method: _Method) -> _Method:
             except Exception as error:  # any exception is a bug, and must stop the node (R35)
                 node._abort(error)
 
-    return cast(_Method, run)
+    return cast(Method, run)
 
 
 class Node(NodeState):

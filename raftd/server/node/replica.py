@@ -1,7 +1,5 @@
 """Apply entries to the replicated state, and deliver their replies to local clients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The part of a node that its components, listeners and operators share."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from typing import Literal

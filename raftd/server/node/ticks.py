@@ -1,7 +1,5 @@
 """Timekeeping for a node: its clocks and Raft's ticks."""
 
-from __future__ import annotations
-
 from raftd.common.histogram import LATENCIES, Histogram
 from raftd.common.limits import TICK_MS
 from raftd.server.node.state import NodeState

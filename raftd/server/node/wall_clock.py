@@ -4,8 +4,6 @@ The wall clock is compared with the leader's. After a restart, log time is recov
 clocks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 Keys use the P-256 curve and have no passphrase. Key files are readable only by their owner.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 from collections.abc import Iterable, Iterator
@@ -249,7 +247,7 @@ def update_revocation_list(
 def has_signed(authority: CertifiedKey, certificate: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(authority.certificate)
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         return False
     return True
 

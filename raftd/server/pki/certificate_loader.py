@@ -4,8 +4,6 @@ Changed PEM files are loaded without a restart. A node's certificate contains th
 the node id (`URI:raftd://CLUSTER/node/ID`). Host names are not checked.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import ssl

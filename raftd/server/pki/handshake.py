@@ -1,7 +1,5 @@
 """The verification of certificates in a TLS handshake: its chain, its errors, and a trial run."""
 
-from __future__ import annotations
-
 import ssl
 from typing import Any
 
@@ -38,8 +36,7 @@ def find_issuers(connection: Any) -> list[RemoteCertificate]:
 
     A resumed session has none. Raises ValueError or InvalidVersion if a certificate is malformed.
     """
-    chain = connection._sslobj.get_verified_chain() or []  # public only from Python 3.13
-    return [parse_remote(each.public_bytes()) for each in chain[1:]]
+    return [parse_remote(each) for each in connection.get_verified_chain()[1:]]
 
 
 def find_handshake_problem(client: ssl.SSLContext, server: ssl.SSLContext) -> str:

@@ -1,7 +1,5 @@
 """The fields of a certificate that identify its owner."""
 
-from __future__ import annotations
-
 from functools import cached_property, lru_cache
 
 from cryptography import x509
@@ -31,18 +29,18 @@ class RemoteCertificate:
 
 
 @lru_cache(MAX_PARSED)
-def parse_remote(pem: str) -> RemoteCertificate:
+def parse_remote(der: bytes) -> RemoteCertificate:
     """Parse a certificate. Raises ValueError or InvalidVersion if it is malformed.
 
     Only the fields are cached. Each connection must still check expiry and revocation.
     """
-    return RemoteCertificate(x509.load_pem_x509_certificate(pem.encode()))
+    return RemoteCertificate(x509.load_der_x509_certificate(der))
 
 
 def find_uris(certificate: x509.Certificate) -> list[str]:
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (x509.ExtensionNotFound, ValueError):
+    except x509.ExtensionNotFound, ValueError:
         return []
     return names.get_values_for_type(x509.UniformResourceIdentifier)
 

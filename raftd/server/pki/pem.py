@@ -1,11 +1,8 @@
 """Readers for PEM files. All of them raise ConfigError with the path and the problem."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -15,7 +12,6 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from raftd.common.errors import ConfigError
 from raftd.common.textfile import TextFileError, read_bytes
 
-_T = TypeVar("_T")
 _CRL_HEADER = b"-----BEGIN X509 CRL-----"
 
 
@@ -37,7 +33,7 @@ def read_private_key(path: str | Path) -> PrivateKeyTypes:
     return _read(path, expected, lambda data: load_pem_private_key(data, None))
 
 
-def _read(path: str | Path, expected: str, parse: Callable[[bytes], _T]) -> _T:
+def _read[T](path: str | Path, expected: str, parse: Callable[[bytes], T]) -> T:
     try:
         data = read_bytes(path)
     except OSError as error:

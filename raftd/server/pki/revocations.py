@@ -1,7 +1,5 @@
 """Revocation of certificates by serial number and by key."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from typing import NamedTuple
@@ -35,7 +33,7 @@ class CertificateId(NamedTuple):
 def identify(certificate: x509.Certificate) -> CertificateId:
     try:
         digest = key_hash(certificate.public_key())
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         digest = b""
     return CertificateId(certificate.issuer.public_bytes(), certificate.serial_number, digest)
 
@@ -64,7 +62,7 @@ class Revocations:
                 self._serials.add((issuer, entry.serial_number))
                 try:
                     found = entry.extensions.get_extension_for_oid(KEY_HASH).value
-                except (x509.ExtensionNotFound, ValueError):
+                except x509.ExtensionNotFound, ValueError:
                     continue  # the entry was not created by raftd
                 if isinstance(found, x509.UnrecognizedExtension):
                     self._key_hashes.add(found.value.removeprefix(_KEY_HASH_TAG))

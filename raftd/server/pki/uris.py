@@ -1,7 +1,5 @@
 """The URIs by which certificates identify the nodes and users of a cluster."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable
 from urllib.parse import quote, unquote

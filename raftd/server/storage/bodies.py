@@ -11,12 +11,9 @@ A file that is damaged, short or missing stays in use, because each body has its
 that cannot be read count as zeros. An empty marker file records the damage for the next process.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Collection, Iterable, Iterator
 from random import Random
-from typing import TypeVar
 from zlib import crc32
 
 import msgspec
@@ -30,8 +27,6 @@ from raftd.server.storage.filesystem import (
     remove_if_exists,
     remove_other_files,
 )
-
-_T = TypeVar("_T")
 
 #: Returns the bytes of a file at an offset, with the given size.
 Read = Callable[[int, int], bytes]
@@ -224,10 +219,10 @@ class BodyFiles:
 
         self._write(self._writer.close, closed)
 
-    def _write(self, operation: Callable[[], _T], on_result: Callable[[_T], None]) -> None:
+    def _write[T](self, operation: Callable[[], T], on_result: Callable[[T], None]) -> None:
         assert not self._is_writing, "one body file is written at a time"
 
-        def finished(result: _T) -> None:
+        def finished(result: T) -> None:
             self._is_writing = False
             on_result(result)
 

@@ -1,7 +1,5 @@
 """Consistency checks between the files of a data directory. They do not change any file."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftd.common.errors import ADVICE, CorruptionError

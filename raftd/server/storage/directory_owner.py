@@ -3,8 +3,6 @@
 Also find the copies of a directory that have been set aside.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from raftd.common.errors import ADVICE, CorruptionError, Retired, StorageError

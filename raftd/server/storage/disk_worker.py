@@ -1,11 +1,7 @@
 """Blocking disk operations, which run outside the reactor thread."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Protocol, TypeVar
-
-_T = TypeVar("_T")
+from typing import Protocol
 
 
 class Worker(Protocol):
@@ -24,14 +20,14 @@ class Worker(Protocol):
         """
 
 
-def run_operation(
+def run_operation[T](
     worker: Worker,
-    operation: Callable[[], _T],
-    on_result: Callable[[_T], None],
+    operation: Callable[[], T],
+    on_result: Callable[[T], None],
     on_error: Callable[[BaseException], None],
 ) -> None:
     """Run `operation` on `worker`, then pass its result or exception to the matching callback."""
-    results: list[_T] = []
+    results: list[T] = []
     worker.run(
         lambda: results.append(operation()),
         lambda error: on_result(results[0]) if error is None else on_error(error),

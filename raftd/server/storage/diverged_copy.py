@@ -5,8 +5,6 @@ has removed them. Without hard links, the files are copied. The offline tools ca
 no node starts on it.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterable, Mapping
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The verification of a file in steps, while the node continues to use and remove files."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from raftd.common.errors import CorruptionError

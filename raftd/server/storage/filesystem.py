@@ -3,8 +3,6 @@
 All disk access in this package goes through it. Paths are `/`-separated strings.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

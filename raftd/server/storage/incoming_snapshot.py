@@ -11,8 +11,6 @@ While the rest of the snapshot does not fit on the disk, chunks get no reply. Th
 sending data, and asks again after an election timeout.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress

@@ -4,13 +4,11 @@ The node may be running, in which case its latest write can look incomplete, and
 (FileNotFoundError).
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from raftd.common.errors import ADVICE, CorruptionError
 from raftd.common.limits import Limits
@@ -26,7 +24,6 @@ from raftd.server.storage.segment_format import read_batches
 from raftd.server.storage.snapshots import SUFFIX, Meta, SnapshotReader, find_newest, snapshot_path
 from raftd.server.storage.vote import VOTE_FILES, Identity, VoteFile
 
-_T = TypeVar("_T")
 _MAX_READS = 5
 
 
@@ -266,9 +263,9 @@ def read_log(fs: FileSystem, directory: str, accepts_loss: bool = False) -> Stor
     )
 
 
-def read_consistently(
-    fs: FileSystem, directory: str, read: Callable[[], _T], is_consistent: Callable[[_T], bool]
-) -> _T:
+def read_consistently[T](
+    fs: FileSystem, directory: str, read: Callable[[], T], is_consistent: Callable[[T], bool]
+) -> T:
     """Call `read` and return its result, retrying if the files change concurrently.
 
     A running node may change the files between two reads. If `read` fails or `is_consistent`
@@ -282,7 +279,7 @@ def read_consistently(
             found = read()
             if is_consistent(found) or VoteFile(fs, directory).read() == before:
                 return found
-        except (CorruptionError, OSError):
+        except CorruptionError, OSError:
             if failed and VoteFile(fs, directory).read() == before:
                 raise
             failed = True

@@ -9,8 +9,6 @@ file that does not grow takes half the time. Sealing the log (appending an empty
 zeros.
 """
 
-from __future__ import annotations
-
 import errno
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence

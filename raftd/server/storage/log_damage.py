@@ -11,8 +11,6 @@ Reading stops at the first invalid position. There are three cases:
   UNCERTAIN.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum
 from typing import NamedTuple

@@ -5,8 +5,6 @@ followed by an entry that the snapshot contains or directly precedes: each entry
 is either in the snapshot or has been replaced. The log then begins after the damage.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from typing import NamedTuple

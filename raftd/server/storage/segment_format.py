@@ -19,8 +19,6 @@ one, even after a bit has flipped. If a batch would contain half a sector of zer
 job body, its records are masked with the segment id, and a flag in the batch header is set.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Sequence
 from random import Random

@@ -7,8 +7,6 @@ A directory is renamed atomically at each stage, so its name identifies the stag
     removed-SLOT-CLUSTER-ID   belonged to node ID, which has left cluster CLUSTER
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from random import Random
 
@@ -98,7 +96,7 @@ class SlotDirectories:
             return False
         try:
             owner = VoteFile(self._fs, directory).read()
-        except (OSError, StorageError):
+        except OSError, StorageError:
             return True
         return owner is None or owner.cluster == cluster
 

@@ -14,8 +14,6 @@ A forked child process writes new snapshots (`SnapshotWriter`). Reads for follow
 run in a separate thread.
 """
 
-from __future__ import annotations
-
 import errno
 import struct
 from bisect import bisect_right
@@ -23,7 +21,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import accumulate, chain
-from typing import Annotated, NamedTuple, NoReturn, Protocol, TypeVar
+from typing import Annotated, NamedTuple, NoReturn, Protocol
 from zlib import crc32
 
 import msgspec
@@ -51,8 +49,6 @@ from raftd.server.storage.filesystem import (
     remove_if_exists,
     remove_other_files,
 )
-
-_T = TypeVar("_T")
 
 FORMAT = 1
 #: The format of a snapshot that has body files. Older versions must not mistake it for complete.
@@ -440,8 +436,8 @@ class Snapshots:
         """Whether a snapshot is being written, verified, read or removed."""
         return self._pending_operations > 0
 
-    def _run(self, operation: Callable[[], _T], on_result: Callable[[_T], None]) -> None:
-        def finished(result: _T) -> None:
+    def _run[T](self, operation: Callable[[], T], on_result: Callable[[T], None]) -> None:
+        def finished(result: T) -> None:
             self._pending_operations -= 1
             on_result(result)
 
@@ -538,7 +534,7 @@ class Snapshots:
         def read() -> bytes:
             try:
                 return read_padded(self._fs.read_at, self._path(snapshot), offset, size)
-            except (OSError, MemoryError):  # the receiver asks again
+            except OSError, MemoryError:  # the receiver asks again
                 return b""
 
         def finished(chunk: bytes) -> None:
@@ -568,7 +564,7 @@ class Snapshots:
             try:
                 is_damaged = should_verify and not is_intact(fs, path, file)
                 return read_part(offset, size), is_damaged
-            except (OSError, MemoryError):  # the receiver asks again
+            except OSError, MemoryError:  # the receiver asks again
                 return b"", False
 
         def finished(result: tuple[bytes, bool]) -> None:

@@ -7,8 +7,6 @@ Regular updates of the vote file, for which nothing waits, run in a second threa
 writes (`record`). An operation that needs the vote file itself waits for such an update.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress

@@ -5,8 +5,6 @@ on it is sent. At least one slot is therefore always intact. A sequence number i
 one.
 """
 
-from __future__ import annotations
-
 import errno
 import struct
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Assembly of the HTTP listener: its site and the handlers of all paths."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

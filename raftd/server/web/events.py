@@ -5,8 +5,6 @@ resume on any node with Last-Event-ID and receive every event exactly once, unle
 longer has the events.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Metrics for Prometheus (`/metrics`), computed on demand."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Generator, Iterable, Mapping
 from functools import partial

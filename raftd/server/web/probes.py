@@ -1,7 +1,5 @@
 """Health checks and metrics for operators."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from twisted.internet.defer import Deferred

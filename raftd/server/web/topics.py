@@ -7,12 +7,10 @@ cluster are then dropped. If a request to read a message receives 503, the messa
 restored.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -51,7 +49,6 @@ from raftd.server.web.v1.types import DEFAULT_PRIORITY, DEFAULT_TTR_MS
 TOPIC_TIMEOUT_S = 0.85
 _TOO_LARGE = "the message exceeds max_job_size"
 
-_T = TypeVar("_T")
 _Role = Literal["Leader", "Follower", "Candidate", "Pre-candidate"]
 _ROLES: dict[str, _Role] = {"leader": "Leader", "follower": "Follower", "candidate": "Candidate"}
 
@@ -106,7 +103,7 @@ class NodeStatus(msgspec.Struct):
 _SUCCESS_BODY = Success(True)
 
 
-def _decode(kind: type[_T], call: HttpRequest) -> _T:
+def _decode[T](kind: type[T], call: HttpRequest) -> T:
     try:
         return msgspec.json.decode(to_utf8(call.body), type=kind)
     except UNDECODABLE as error:

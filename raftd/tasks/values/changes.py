@@ -4,8 +4,6 @@ The annotation of each argument or field decides once what can change. For most,
 or `Any`, equality settles it, and a class compares all such fields in one operation.
 """
 
-from __future__ import annotations
-
 import marshal
 from collections.abc import Callable, Iterator, Mapping, MappingView, Sequence, Set
 from contextlib import suppress

@@ -4,8 +4,6 @@ Some models cannot read their usual JSON, so there are further ways to write the
 succeeds decides the bytes, which older workers and other languages read. Add a way only at the end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, get_args, get_origin

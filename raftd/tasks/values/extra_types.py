@@ -1,7 +1,5 @@
 """Convert between the ordinary types that msgspec lacks and the basic types that it supports."""
 
-from __future__ import annotations
-
 from collections import ChainMap, Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set, ValuesView
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Take annotations apart."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import lru_cache
@@ -22,14 +20,12 @@ from typing import (
 
 from raftd.common.json_values import list_field_names
 
-T = TypeVar("T")
-
 
 class NoJsonForm(Exception):
     """An annotation admits no JSON. This is not a TypeError, which msgspec would replace."""
 
 
-def cache_by_annotation(create: Callable[[Any], T]) -> Callable[[Any], T]:
+def cache_by_annotation[T](create: Callable[[Any], T]) -> Callable[[Any], T]:
     """Cache a function of an annotation. The key has its text, because `A | B == B | A`."""
     cached = lru_cache(maxsize=4096)(lambda kind, _: create(kind))
 

@@ -1,7 +1,5 @@
 """Write the types of Pydantic as JSON."""
 
-from __future__ import annotations
-
 import inspect
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
@@ -84,7 +82,11 @@ def _rename(value: Any, data: Any) -> Any:
     """Move each field in `data`, the JSON of `value`, to where its model reads it."""
     parts, paths = _list_parts(value), list_input_paths(type(value))
     if not isinstance(data, dict):
-        return list(map(_rename, parts.values(), data)) if parts and type(data) is list else data
+        return (
+            list(map(_rename, parts.values(), data, strict=False))
+            if parts and type(data) is list
+            else data
+        )
     if not paths and len(parts) == len(data):  # the keys of a dictionary can have been converted
         parts = dict(zip(data, parts.values(), strict=True))
     renamed: dict[Any, Any] = {}

@@ -11,8 +11,6 @@ The tree of a call is a JSON object with the traits of its arguments, compressed
 Workers of later versions read this format. They skip traits that no longer fit the annotation.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Iterator, Mapping, MutableMapping, Set

@@ -4,8 +4,6 @@ asyncio has no interface for either question. This module therefore wraps three 
 loop, which then report the tasks, callbacks and timeouts that are created in an attempt's context.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Coroutine, Iterator

@@ -1,7 +1,5 @@
 """The outcome of an attempt whose function has raised an exception, or must wait."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from traceback import walk_tb
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The exceptions that steps and waits raise in a task's function."""
 
-from __future__ import annotations
-
 import asyncio
 
 from raftd.client.internal import checkpoint_names as names

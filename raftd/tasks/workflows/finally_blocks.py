@@ -4,8 +4,6 @@ The compiler copies such a block: once for the normal end of `try`, and once int
 handler. This module looks for the second copy, because the source file can have changed.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 from functools import lru_cache

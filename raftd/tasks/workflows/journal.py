@@ -3,8 +3,6 @@
 This module has no I/O and no clock.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The work of a step: one try, and what follows from its result or its exception."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple

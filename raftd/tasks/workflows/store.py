@@ -1,13 +1,10 @@
 """The requests with which the steps of an attempt read and extend the journal of their job."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -34,8 +31,6 @@ from raftd.tasks.workflows.journal import AttemptJournal
 from raftd.work import DeadLetter, Snooze
 from raftd.work.options import log
 from raftd.work.outcome import FunctionAttempt
-
-T = TypeVar("T")
 
 #: Seconds until a job checks again for an event that does not wake it.
 POLL_S = 5.0
@@ -185,7 +180,7 @@ class JournalStore:
 
     # -- requests ---------------------------------------------------------------------------------
 
-    async def _send(self, call: Call[T], waits_for_room: bool = True) -> T:
+    async def _send[T](self, call: Call[T], waits_for_room: bool = True) -> T:
         """Repeat a call for as long as the job is reserved, so that no step has run in vain."""
         pauses = None
         while True:
@@ -204,12 +199,12 @@ class JournalStore:
             else:
                 time.sleep(delay_s)
 
-    async def _call(self, call: Call[T]) -> T:
+    async def _call[T](self, call: Call[T]) -> T:
         if isinstance(self.job, AsyncJob):
             return await internal.call_for_job(self.job, call)
         return internal.call(internal.find_client(self.job), call)
 
-    async def _call_all(self, calls: list[Call[T]]) -> list[T | BaseException]:
+    async def _call_all[T](self, calls: list[Call[T]]) -> list[T | BaseException]:
         if isinstance(self.job, AsyncJob):
             return await asyncio.gather(*map(self._call, calls), return_exceptions=True)
         client = internal.find_client(self.job)

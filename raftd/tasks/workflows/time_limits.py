@@ -1,7 +1,5 @@
 """Call the function of a step within its own time limit."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """The tries of a step that counts its own failures. This module has no I/O and no clock."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The operations have one implementation, with coroutines. Those of an ordinary fu
 of yielding, so `run_now` completes them without a loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading
@@ -14,15 +12,13 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 from raftd.tasks.workflows.branches import Branch, Branches, describe_place, tick
 from raftd.tasks.workflows.errors import Cancelled, Halted
 from raftd.tasks.workflows.finally_blocks import is_in_finally
 from raftd.tasks.workflows.journal import AttemptJournal, Operation, State
 from raftd.work import DeadLetter
-
-T = TypeVar("T")
 
 #: Seconds for which a foreign `await` delays the attempt, in a background task and in a branch.
 BACKGROUND_PATIENCE_S = 2.0
@@ -336,7 +332,7 @@ class LoopTurns(Turns):
                 self._has_cancelled_main |= branch is main
 
 
-def run_now(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_now[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Return the result of a coroutine that never yields."""
     try:
         coroutine.send(None)

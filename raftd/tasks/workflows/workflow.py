@@ -1,14 +1,12 @@
 """The operations of one attempt, from their calls to the end of the task's function."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from math import inf
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 import msgspec
 
@@ -36,8 +34,6 @@ from raftd.tasks.workflows.time_limits import StepCall
 from raftd.tasks.workflows.tries import StepSettings
 from raftd.tasks.workflows.turns import LoopTurns, Turns
 from raftd.work import DeadLetter, Snooze
-
-T = TypeVar("T")
 
 _CONCURRENT_NAME = (
     "the name {!r} is used in two concurrent branches, so their results could be swapped; add a "
@@ -213,7 +209,7 @@ class Workflow:
         if await self._wait(sleep, sleep.name_for(names.DEADLINE), seconds) and sleep.use == 1:
             self._journal.read_signals[sleep.name] = 1
 
-    async def receive(
+    async def receive[T](
         self, wait: Operation, timeout_s: float, repeats: bool, decode: Callable[[bytes], T]
     ) -> T:
         """Return the next value of a signal. `decode` receives b"" after the timeout."""

@@ -1,7 +1,5 @@
 """End a worker's commands and the subprocesses of its functions, even if the worker is killed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

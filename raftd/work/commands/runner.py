@@ -1,7 +1,5 @@
 """Run a command for each job, with the body as standard input. Exit status 0 completes the job."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 This module imports Django only if the application uses it.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -3,8 +3,6 @@
 It uses no thread and no blocking call of its own, because it runs in the supervisor, which forks.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select

@@ -1,7 +1,5 @@
 """The hook through which an error tracker, such as `raftd.sentry`, observes a worker."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 

@@ -3,8 +3,6 @@
 This module imports Django only after the application has done so.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import suppress

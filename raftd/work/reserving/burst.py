@@ -5,8 +5,6 @@ tubes. It waits neither for an operator nor for a delay, even indirectly, except
 job that has lacked room.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ This state must outlast a process that is replaced. All processes of a worker th
 events to one *journal*, and derive their state from it.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Iterable

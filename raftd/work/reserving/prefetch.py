@@ -7,8 +7,6 @@ start within milliseconds, and hands them back if that expectation fails.
 `Window` decides, without a clock or I/O. `Prefetcher` applies the decisions to a subscription.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from math import inf

@@ -12,8 +12,6 @@ at any time, so it always takes turns.
 `ActiveTubes` decides, without a clock or I/O. `Rotation` lists the tubes.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The source of a worker's jobs, a subscription or a burst, and the limits of a process."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Detect a missing `await`, or a failed background put. Python only prints a warning for them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
@@ -9,10 +7,9 @@ from contextvars import ContextVar
 from functools import partial
 from inspect import CORO_CREATED, getcoroutinestate
 from types import MethodType
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 _Coroutine = Coroutine[Any, Any, Any]
-_Method = TypeVar("_Method", bound=Callable[..., _Coroutine])
 #: Iterations of the event loop in which a task must start its call. Each wrapper needs one or two.
 _START_ITERATIONS = 10
 
@@ -48,14 +45,16 @@ class Unawaited(dict[object, _Call]):
 unawaited: ContextVar[Unawaited | None] = ContextVar("raftd_unawaited", default=None)
 
 
-def must_be_awaited(advice: str, can_start_later: bool = False) -> Callable[[_Method], _Method]:
+def must_be_awaited[Method: Callable[..., _Coroutine]](
+    advice: str, can_start_later: bool = False
+) -> Callable[[Method], Method]:
     """Decorate an `async def` method. If a function calls it without `await`, its attempt fails.
 
     With `can_start_later`, the function can also pass the call on, for example to `create_task`.
     """
 
-    def decorate(method: _Method) -> _Method:
-        return cast(_Method, _WatchedMethod(method, advice, can_start_later))
+    def decorate(method: Method) -> Method:
+        return cast(Method, _WatchedMethod(method, advice, can_start_later))
 
     return decorate
 

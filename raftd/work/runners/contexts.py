@@ -1,7 +1,5 @@
 """The context variables of jobs. Each job starts with those of the import and the lifespans."""
 
-from __future__ import annotations
-
 import dataclasses
 import decimal
 import sys
@@ -15,12 +13,10 @@ from ipaddress import IPv4Address, IPv6Address
 from numbers import Number
 from pathlib import PurePath
 from types import NoneType
-from typing import Any, TypeVar
+from typing import Any
 from uuid import UUID
 
 import msgspec
-
-T = TypeVar("T")
 
 #: The modules and names of the classes that libraries keep in a context variable, and then change
 #: in place. A copy of the context would share these objects with all other jobs.
@@ -96,7 +92,7 @@ def adopt_variables(context: Context) -> Iterator[None]:
             token.var.reset(token)
 
 
-def call_with_variables(context: Context, function: Callable[[], T]) -> T:
+def call_with_variables[T](context: Context, function: Callable[[], T]) -> T:
     """Call `function` in a copy of this thread's context, with the portable variables of `context`.
 
     The thread keeps its own context for decimals, or else receives a copy.

@@ -5,8 +5,6 @@ worker stops the calls of an attempt together with its task. It abandons other l
 they block a job, because a function may start a call in the background.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading
@@ -28,8 +26,6 @@ from raftd.work.runners.contexts import call_with_variables
 from raftd.work.runners.interruption import InterruptibleCall
 from raftd.work.stuck_calls import format_stack
 
-#: A subclass of ThreadPoolExecutor in Python 3.14 that pickles its calls, like a process pool.
-_INTERPRETER_POOL = getattr(futures, "InterpreterPoolExecutor", ())
 #: Seconds for which a background call may block jobs, if the stop timeout is shorter.
 _BACKGROUND_TIMEOUT_S = 60.0
 #: Number of threads in the default pool for leftovers.
@@ -54,7 +50,8 @@ class _Call:
 
 def runs_threads(pool: object) -> TypeGuard[ThreadPoolExecutor]:
     """Return whether the calls of an executor run in threads of this interpreter."""
-    return isinstance(pool, ThreadPoolExecutor) and not isinstance(pool, _INTERPRETER_POOL)
+    is_isolated = isinstance(pool, futures.InterpreterPoolExecutor)  # it pickles its calls
+    return isinstance(pool, ThreadPoolExecutor) and not is_isolated
 
 
 def _find_full_pools(calls: Iterable[_Call]) -> set[ThreadPoolExecutor]:
@@ -117,8 +114,6 @@ class PoolCalls:
         self._running[threading.current_thread()] = call
         try:
             return run() if call.job is None else call_with_variables(context, run)
-        except StopIteration as error:  # in Python 3.11, the awaiting task would wait forever
-            raise RuntimeError("the function raised StopIteration") from error
         finally:
             del self._running[threading.current_thread()]
 

@@ -1,14 +1,9 @@
 """Stop an ordinary function by raising an exception in its thread."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
-from typing import TypeVar
 
 from raftd.common.system.threads import raise_in_thread
-
-T = TypeVar("T")
 
 #: Seconds that a function has to end after its interruption, before its process is replaced.
 UNWIND_TIMEOUT_S = 1.0
@@ -31,7 +26,7 @@ class InterruptibleCall:
         self._lock = threading.Lock()
         self._thread_id = 0
 
-    def run(self, function: Callable[..., T], *arguments: object) -> T:
+    def run[T](self, function: Callable[..., T], *arguments: object) -> T:
         try:
             self._thread_id = threading.get_ident()
             return function(*arguments)

@@ -1,7 +1,5 @@
 """The runner for log handlers and filters, which are application code: they can block or fail."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

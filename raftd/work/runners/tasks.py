@@ -1,7 +1,5 @@
 """The runner for `async def` functions."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

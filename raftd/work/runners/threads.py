@@ -1,7 +1,5 @@
 """The runner for ordinary functions."""
 
-from __future__ import annotations
-
 import threading
 
 from raftd.work.control import start_daemon

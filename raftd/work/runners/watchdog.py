@@ -1,7 +1,5 @@
 """Log a blocked event loop, and decide when the function that blocks it has hung."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """The interface through which `raftd work MODULE:APP` runs an application of `raftd.tasks`."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 
 from raftd.client import Client

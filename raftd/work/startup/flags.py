@@ -1,7 +1,5 @@
 """The command-line options that `raftd work` and `manage.py raftd_worker` share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import click

@@ -1,7 +1,5 @@
 """Check a worker's options, load its functions, and run it. Invalid values raise UsageError."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

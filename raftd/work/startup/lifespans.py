@@ -1,7 +1,5 @@
 """Lifespans: the context managers that a process enters before its first job, and leaves last."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import (
@@ -11,19 +9,18 @@ from contextlib import (
     contextmanager,
 )
 from contextvars import Context, copy_context
-from typing import Any, TypeVar
+from typing import Any
 
 from raftd.work.runners.contexts import adopt_variables
 
-T = TypeVar("T")
 #: A function without arguments that returns an ordinary or an asynchronous context manager.
-Lifespan = Callable[[], AbstractAsyncContextManager[T] | AbstractContextManager[T]]
+type Lifespan[T] = Callable[[], AbstractAsyncContextManager[T] | AbstractContextManager[T]]
 
 #: Exit status of a process whose lifespan has failed, as in Uvicorn and Gunicorn.
 LIFESPAN_STATUS = 3
 
 
-def create_manager(
+def create_manager[T](
     lifespan: Lifespan[T],
 ) -> AbstractAsyncContextManager[T] | AbstractContextManager[T]:
     """Return the context manager of a lifespan. Raises TypeError if it has none."""
@@ -46,7 +43,7 @@ class Lifespans(ExitStack):
         #: Whether an asynchronous lifespan was cancelled, as its task group does after an error.
         self.is_cancelled = False
 
-    def enter(self, lifespan: Lifespan[T]) -> T:
+    def enter[T](self, lifespan: Lifespan[T]) -> T:
         """Enter a lifespan, and return its value."""
         manager = create_manager(lifespan)
         self.is_used = True
@@ -56,7 +53,7 @@ class Lifespans(ExitStack):
         return self.enter_context(manager)
 
     @contextmanager
-    def _run_in_task(self, manager: AbstractAsyncContextManager[T]) -> Iterator[T]:
+    def _run_in_task[T](self, manager: AbstractAsyncContextManager[T]) -> Iterator[T]:
         """Enter and leave `manager` in the same task, which task groups and timeouts require.
 
         The block sees the context variables that `manager` has set, as with an ordinary lifespan.

@@ -1,7 +1,5 @@
 """Import a worker's functions, applications and lifespan. A wrong name raises UsageError."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Try the shop under single conditions, pairs such as `memory-limit+lost-node`, or a soak test."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import shutil

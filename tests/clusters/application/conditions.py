@@ -4,8 +4,6 @@ Each condition is a context manager. It ends as it would in production, without 
 Combined conditions begin in the order of `CONDITIONS`, because the first need a working cluster.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -3,8 +3,6 @@
 Like a service manager, the deployment restarts a worker that exits, and records the exit.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

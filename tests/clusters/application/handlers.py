@@ -1,7 +1,5 @@
 """The handlers of `raftd work`. A body starts with a line that names its step."""
 
-from __future__ import annotations
-
 import functools
 import time
 import zlib

@@ -5,8 +5,6 @@
 `$SHOP_PORTS` has the ports of the listeners. A worker finishes its job before it exits on SIGTERM.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

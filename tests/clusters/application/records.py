@@ -20,8 +20,6 @@
 | `given up` | order | a condition has destroyed `steps`; the waiter now expects `outcomes` |
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -13,8 +13,6 @@ There is one exception: a worker that may not work has no allowance at the limit
 log its rejected puts, and report the failure to the waiter before the step runs again.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field

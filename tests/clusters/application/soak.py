@@ -4,8 +4,6 @@ A restart would hide a leak. Therefore, only one node is ever killed, and only *
 additional workers, are terminated or killed. All other processes live for the whole test.
 """
 
-from __future__ import annotations
-
 import shutil
 import signal
 import time

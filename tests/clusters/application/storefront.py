@@ -4,8 +4,6 @@ Each *counter* places one kind of order after another, and waits for their outco
 has the seconds between the orders of a counter, or nothing while the shop is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -3,8 +3,6 @@
 A worker's application is `app`, which `$SHOP_WORKER` selects.
 """
 
-from __future__ import annotations
-
 import os
 import time
 import zlib

@@ -1,7 +1,5 @@
 """The rules of the shop accept correct records, and name each kind of violation."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.client import MemoryFull, NotFound, OutcomeUnknown, StaleToken

@@ -1,7 +1,5 @@
 """The soak test distinguishes growth from a warm-up, from noise and from the cycle of snapshots."""
 
-from __future__ import annotations
-
 import os
 import threading
 

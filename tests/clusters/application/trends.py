@@ -1,7 +1,5 @@
 """Measurements over time: whether they are flat, and their plot."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from statistics import median

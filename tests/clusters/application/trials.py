@@ -1,7 +1,5 @@
 """Try the shop under conditions, and judge it."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 from raftd.common.errors import RaftdError

@@ -1,7 +1,5 @@
 """A program that uses the Twisted client in a separate process."""
 
-from __future__ import annotations
-
 #: A program that uses the client for Twisted.
 TWISTED = """
 import sys

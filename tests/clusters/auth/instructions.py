@@ -1,7 +1,5 @@
 """The instructions in the security guide and its reference."""
 
-from __future__ import annotations
-
 import re
 
 from tests.support.paths import ROOT

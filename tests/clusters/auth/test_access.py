@@ -1,8 +1,6 @@
 """Authentication and permissions on a real cluster with TLS, also for connections that are already
 open."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import http.client

@@ -5,8 +5,6 @@ The tables in this file list the required permission of each command, request, o
 The tests fail if raftd has one that is missing in the tables.
 """
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Run the commands in docs/reference/access.md, Regain access, on clusters of three nodes."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

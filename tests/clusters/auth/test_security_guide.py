@@ -4,8 +4,6 @@ Each node and client has its own directory, which receives only the files that t
 `tests/documents` runs the commands that connect clients.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

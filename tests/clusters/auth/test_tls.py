@@ -1,8 +1,6 @@
 """TLS on real nodes: valid and invalid certificates, their replacement, and changes of the mode
 under load."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import os

@@ -4,8 +4,6 @@
 and ends at the end of standard input.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import sys

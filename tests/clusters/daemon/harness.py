@@ -1,7 +1,5 @@
 """Configure and start nodes with `raftd serve` or `twistd`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from contextlib import closing, contextmanager

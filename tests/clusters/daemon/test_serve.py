@@ -1,7 +1,5 @@
 """`raftd serve` under a supervisor: checks, notifications, the journal and health probes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

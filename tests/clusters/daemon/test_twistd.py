@@ -1,7 +1,5 @@
 """`twistd raftd` in the foreground and as a daemon, and its startup errors."""
 
-from __future__ import annotations
-
 import os
 import random
 import resource

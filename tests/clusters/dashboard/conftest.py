@@ -1,8 +1,6 @@
 """Fixtures with a real browser and clusters. An error in the console of a page, including
 violations of its content security policy, fails the test."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator
 from typing import Any

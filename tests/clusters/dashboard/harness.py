@@ -1,7 +1,5 @@
 """Actions on a page of the dashboard."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

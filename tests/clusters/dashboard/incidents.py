@@ -7,8 +7,6 @@ address of the dashboard, and continues in real time until its standard input is
 further samples, so the figures are the same in each run, however long a test takes.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """An action of the dashboard runs once, and its error is visible."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

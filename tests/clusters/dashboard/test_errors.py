@@ -1,7 +1,5 @@
 """Kinds of errors, retries and ended jobs on a tube's page."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.client.calls.base import Call

@@ -1,7 +1,5 @@
 """Sessions and actions while nodes fail, with TLS and a separate address for each node."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The history of a tube in the dashboard."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.testing.local_cluster import wait_for

@@ -1,7 +1,5 @@
 """Five incidents among 200 healthy tubes: the overview names each, and links to its cause."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """What the dashboard says about dead, delayed and waiting jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 

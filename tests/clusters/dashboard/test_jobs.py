@@ -1,7 +1,5 @@
 """Finding, inspecting and changing jobs in the dashboard."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The page of a done job says why its result is missing."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

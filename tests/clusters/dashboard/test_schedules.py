@@ -1,7 +1,5 @@
 """Schedules in the dashboard."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

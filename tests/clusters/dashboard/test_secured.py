@@ -1,7 +1,5 @@
 """The dashboard over TLS with client certificates."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The timeline of a job's steps in the dashboard."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Users, their tokens and their rights in the dashboard."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.common.passwords import hash_token

@@ -1,7 +1,5 @@
 """The page of the workers."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import ExitStack
 

@@ -1,7 +1,5 @@
 """Groups, parent jobs, replacing, and the tasks and results of frameworks in the dashboard."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The same task in an application of each framework, for the fault tests."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

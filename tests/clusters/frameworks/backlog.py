@@ -3,8 +3,6 @@
 Each step appends its name to the file `ran` in the current directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from importlib import import_module

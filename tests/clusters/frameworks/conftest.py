@@ -1,7 +1,5 @@
 """A node that the tests of the frameworks share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The ways to send many tasks at once. The argument of each task is its number."""
 
-from __future__ import annotations
-
 import celery
 import dramatiq
 import kombu

@@ -1,7 +1,5 @@
 """Control of worker processes, and simulated evictions."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

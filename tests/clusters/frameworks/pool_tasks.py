@@ -1,7 +1,5 @@
 """A Celery application whose settings are in $WORKER_SETTINGS, for the tests of its pools."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -5,8 +5,6 @@
 Each worker receives SIGTERM at a random moment while its queue has a backlog.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

@@ -1,7 +1,5 @@
 """A Celery application as users write it. Its tasks append lines to the file $TASKS_LOG."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

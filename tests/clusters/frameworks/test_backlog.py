@@ -1,7 +1,5 @@
 """Test that real workers drain a backlog that has reached the cluster's limits."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

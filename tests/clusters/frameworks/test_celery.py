@@ -1,7 +1,5 @@
 """Test Celery with real workers and nodes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Test Celery's result backend. The tests take the part of the workers."""
 
-from __future__ import annotations
-
 import json
 import pickle
 from functools import partial

@@ -1,7 +1,5 @@
 """Test the job that a `prefork` worker reserves while a task stores its result."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import pytest

@@ -1,7 +1,5 @@
 """Test Celery's result backend on a node with little memory. The tests act as the workers."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from unittest.mock import patch

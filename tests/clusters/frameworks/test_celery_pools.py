@@ -1,7 +1,5 @@
 """Test that the pools of Celery's worker finish each task exactly once."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

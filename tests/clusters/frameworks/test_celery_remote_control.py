@@ -1,7 +1,5 @@
 """Test control messages of Celery that exceed the size of a job."""
 
-from __future__ import annotations
-
 import pytest
 
 celery = pytest.importorskip("celery", reason="requires Celery: pip install '.[celery]'")

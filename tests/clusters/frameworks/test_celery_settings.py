@@ -1,7 +1,5 @@
 """`raftd.celery.configure`, and the warnings of a worker about its settings."""
 
-from __future__ import annotations
-
 import pickle
 from functools import partial
 from types import SimpleNamespace

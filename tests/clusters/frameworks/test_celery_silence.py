@@ -1,7 +1,5 @@
 """The silence limit of a Celery worker, which returns the jobs of a lost machine behind a proxy."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Test the backend for Django's tasks with the project in `shop`."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -1,7 +1,5 @@
 """Test the broker for Dramatiq with its workers."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

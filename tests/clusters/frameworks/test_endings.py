@@ -1,7 +1,5 @@
 """Test the results of tasks whose jobs end without running."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import reduce
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """Test that monitoring events do not block a worker's main loop while the cluster has no quorum."""
 
-from __future__ import annotations
-
 import time
 from threading import Event
 

@@ -1,7 +1,5 @@
 """Test follow-ups and waits for evicted results in Dramatiq and Taskiq."""
 
-from __future__ import annotations
-
 import asyncio
 from uuid import uuid4
 

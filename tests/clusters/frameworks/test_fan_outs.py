@@ -1,7 +1,5 @@
 """Test that groups, chords and batches store each task once, or raise an error."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Test that failures of real workers and nodes neither lose tasks nor repeat finished tasks."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Test which Celery tasks wait for room without a time limit, and why their jobs are kept."""
 
-from __future__ import annotations
-
 from contextvars import copy_context
 from types import SimpleNamespace
 from unittest.mock import patch

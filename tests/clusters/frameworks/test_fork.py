@@ -1,7 +1,5 @@
 """Test that a process can send tasks after it was forked, as with `gunicorn --preload`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """A sender that may not read the bindings of an exchange does not drop its messages silently."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 import pytest

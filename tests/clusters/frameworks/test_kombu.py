@@ -1,7 +1,5 @@
 """Test the transport for kombu, on which Celery is built."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Workers of the frameworks report a refused subscription in one line, and subscribe again."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

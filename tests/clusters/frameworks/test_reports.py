@@ -1,7 +1,5 @@
 """Test that the failures, retries and durations of tasks appear in the figures of their tubes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Applications need only the user, URL and settings that `raftd user add` prints."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Test the store for the results of tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

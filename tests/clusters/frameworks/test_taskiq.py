@@ -1,7 +1,5 @@
 """Test the broker for Taskiq with its receiver."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

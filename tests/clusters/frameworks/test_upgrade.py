@@ -1,7 +1,5 @@
 """Test that the workers, clients and results of recent releases outlast an upgrade of a node."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Test that an integration refuses to start with a framework that lacks a name."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,12 +1,11 @@
 """Test the client and Celery's backend in the worker processes of gunicorn and uWSGI."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket
 import subprocess
 import sys
+import sysconfig
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection
@@ -19,8 +18,7 @@ from tests.support.paths import ROOT
 
 APPLICATION = "tests.clusters.frameworks.website:application"
 REQUESTS = 8
-#: Debian's build of uWSGI for this version of Python.
-UWSGI = "uwsgi_python{}{}".format(*sys.version_info)
+UWSGI = os.path.join(sysconfig.get_path("scripts"), "uwsgi")
 
 pytestmark = pytest.mark.load
 pytest.importorskip("celery", reason="requires pip install '.[celery]'")
@@ -70,7 +68,7 @@ def test_gunicorn(check, listener, worker, loading):
     )
 
 
-@pytest.mark.skipif(not shutil.which(UWSGI), reason="requires apt-get install uwsgi-plugin-python3")
+@pytest.mark.skipif(not shutil.which(UWSGI), reason="requires pip install uwsgi")
 @pytest.mark.parametrize("loading", [["--lazy-apps"], []], ids=["lazy", "preloaded"])
 def test_uwsgi(check, listener, loading):
     paths = ROOT, *(path for path in sys.path if path.endswith("-packages"))

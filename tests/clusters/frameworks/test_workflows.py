@@ -3,8 +3,6 @@
 The workers of all frameworks share a cluster and experience each fault at the same time.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

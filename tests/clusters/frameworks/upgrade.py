@@ -4,8 +4,6 @@
 `read NAME ...` waits for the results of those tasks, and prints them as JSON.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """A cluster with TLS and authentication, and the users of its applications."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ A task's name is `RUN.STEP`. Each task appends its name to the file `started` in
 directory, and then waits until the file `RUN` exists.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

@@ -4,8 +4,6 @@ Programs that use it rely on beanstalkd's timing: a one-second timer must fire a
 and never early.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Callable, Iterator

@@ -6,8 +6,6 @@ ORACLE_STREAMS and ORACLE_START select the random streams (2,000 for a release).
 do not interpret commands, so they get a twentieth of the streams.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -1,7 +1,5 @@
 """The job size limit of each listener, with and without `max_job_size`."""
 
-from __future__ import annotations
-
 import greenstalk
 import pytest
 

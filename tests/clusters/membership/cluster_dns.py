@@ -1,7 +1,5 @@
 """The DNS server of a Kubernetes cluster that cannot reach the outside world."""
 
-from __future__ import annotations
-
 from socketserver import DatagramRequestHandler, UDPServer
 from threading import Thread
 

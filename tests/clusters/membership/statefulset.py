@@ -3,8 +3,6 @@
 This module changes mounts and interfaces, so it must run in its own namespaces (`ISOLATED`).
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

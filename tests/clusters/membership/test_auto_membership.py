@@ -1,7 +1,5 @@
 """Nodes that obtain their ids from the cluster, with TLS and users."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 from contextlib import ExitStack

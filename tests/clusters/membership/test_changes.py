@@ -1,7 +1,5 @@
 """Membership changes of a running cluster: it grows, replaces a node and shrinks under load."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

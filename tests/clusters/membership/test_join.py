@@ -1,7 +1,5 @@
 """New nodes that join through the address of one member, also as a replacement for another node."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

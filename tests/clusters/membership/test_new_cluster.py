@@ -1,7 +1,5 @@
 """A new cluster whose last member has never been started."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.client import Client

@@ -1,7 +1,5 @@
 """The lifecycle of a StatefulSet under load, without any membership command."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Transfers of leadership under load, by a command and when the leader stops."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 

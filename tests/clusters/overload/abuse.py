@@ -4,8 +4,6 @@
 for `SECONDS` and then prints the result as JSON.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import select

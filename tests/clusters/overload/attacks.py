@@ -5,8 +5,6 @@ input, and then prints the number of replies of each kind as JSON. At the end of
 which closes all its connections at once.
 """
 
-from __future__ import annotations
-
 import json
 import select
 import socket

@@ -4,8 +4,6 @@ Other processes can pause a node for any time. Delays are therefore measured as 
 of the node, and their limits are scaled to the speed of the machine (`tests/clusters/speed.py`).
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from concurrent.futures import ThreadPoolExecutor

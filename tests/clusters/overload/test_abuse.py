@@ -1,7 +1,5 @@
 """Clients that misuse the leader of three real nodes: it must keep leadership and serve others."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import resource

@@ -3,8 +3,6 @@
 A second pass must not cost more than the first.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The tests under overload accept only the elections that stalls can have caused."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.clusters.overload.harness import count_unexplained_elections

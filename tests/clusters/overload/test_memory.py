@@ -1,7 +1,5 @@
 """Real nodes with an address space limit reject puts instead of running out of memory."""
 
-from __future__ import annotations
-
 import resource
 import subprocess
 from functools import partial

@@ -1,7 +1,5 @@
 """Real nodes with TLS and users, whose jobs are in body files that a test can damage."""
 
-from __future__ import annotations
-
 import ssl
 import urllib.request
 from pathlib import Path

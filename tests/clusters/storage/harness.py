@@ -1,7 +1,5 @@
 """Small file systems, and their free space."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Backups and recovery of a real node that has body files."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

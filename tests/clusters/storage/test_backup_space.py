@@ -1,7 +1,5 @@
 """Backups on a small file system leave the node its reserve, and their rotation proceeds."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Bodies on disk are delivered by every listener."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import urllib.request

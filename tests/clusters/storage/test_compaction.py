@@ -1,8 +1,6 @@
 """Log compaction on real nodes: the forked child process, disk usage, restarts, and snapshots for
 nodes that were stopped."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`raftd scrub` and `raftd backup` on real nodes with damaged body files, TLS and users."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Running workers and damaged body files: each remedy of docs/reference/repairs.md works."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import zlib

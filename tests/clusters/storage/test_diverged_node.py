@@ -1,7 +1,5 @@
 """Real nodes with TLS and users, one of which starts from a snapshot with another state."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """After the documented procedure, a customer's data is in no reply and no file of three nodes."""
 
-from __future__ import annotations
-
 import urllib.error
 import urllib.request
 from contextlib import closing

@@ -1,8 +1,6 @@
 """Real nodes on small file systems: they reject puts before the disk is full, and recover if it
 becomes full."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress

@@ -1,7 +1,5 @@
 """Clients leave a real node whose disk hangs, and keep their jobs."""
 
-from __future__ import annotations
-
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A restored cluster does not reuse job ids or tokens, and all interfaces accept its values."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from urllib.request import urlopen

@@ -1,7 +1,5 @@
 """A restored cluster keeps its expiring tubes, and running producers declare their routes again."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

@@ -1,7 +1,5 @@
 """HTTP requests to real nodes."""
 
-from __future__ import annotations
-
 import http.client
 
 from prometheus_client.parser import text_string_to_metric_families

@@ -1,7 +1,5 @@
 """`/events` and the JSON log of real nodes."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -1,8 +1,6 @@
 """The HTTP listener of real nodes: endpoints for operators and monitoring, and invalid or slow
 clients."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import shutil

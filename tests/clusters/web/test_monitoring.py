@@ -1,7 +1,5 @@
 """The files for Prometheus and Grafana, tested with real nodes and a real Prometheus."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The observations of a real node across restarts."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,8 +1,6 @@
 """The server side of the dashboard: its files and headers, browser sessions, and the limits of
 their cookies."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from collections.abc import Iterator

@@ -1,8 +1,6 @@
 """The HTTP API for topics and messages, on one node and on three nodes, through the leader and a
 follower, and without a quorum."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The HTTP API of real nodes: behaviour that depends on real sockets."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import select

@@ -1,8 +1,6 @@
 """Puts and workers over HTTP while nodes are killed: each idempotency key creates its jobs once,
 and each job is processed once."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os
@@ -63,7 +61,7 @@ class RetryingClient(threading.Thread):
                 self._disconnect()
                 return None
             return reply.status, json.loads(text) if text else {}
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             self._disconnect()
             return None
 

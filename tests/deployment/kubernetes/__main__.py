@@ -1,7 +1,5 @@
 """Follow the Kubernetes guide on a new cluster: `python -m tests.deployment.kubernetes --help`."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """A Kubernetes cluster, and a user who follows the manual in one of its namespaces."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A producer and two workers in pods, and the count of their jobs."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A release with a stand-in for cert-manager, and upgrades from the released chart and base."""
 
-from __future__ import annotations
-
 import subprocess
 from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A release on a shared platform: its values are the truth, and other tools share its namespace."""
 
-from __future__ import annotations
-
 import json
 
 import yaml

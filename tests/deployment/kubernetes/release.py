@@ -1,7 +1,5 @@
 """The events in the life of a release. Each follows the manual."""
 
-from __future__ import annotations
-
 import re
 import time
 from concurrent.futures import ThreadPoolExecutor

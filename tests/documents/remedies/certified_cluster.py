@@ -1,7 +1,5 @@
 """A cluster in which each node and client has only the certificates that were copied to it."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import signal
@@ -43,7 +41,7 @@ def try_login(
             return LOGIN_FAILED
         except NodeNotListening:
             raise
-        except (NodeUnreachable, NoReply):  # a new revocation list also closes open connections
+        except NodeUnreachable, NoReply:  # a new revocation list also closes open connections
             return REFUSED
         return ADMITTED
 

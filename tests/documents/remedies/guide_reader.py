@@ -1,7 +1,5 @@
 """A terminal that runs the commands and files of the guides, on a cluster with TLS and users."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

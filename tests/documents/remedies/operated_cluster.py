@@ -1,7 +1,5 @@
 """Real nodes with TLS, a user and jobs, on which a test runs the commands of the manual."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A node whose user, owners and modes are those of the systemd example."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import subprocess
@@ -41,7 +39,7 @@ def share_with_service(directory):
 def run_service():
     try:
         subprocess.run([*RAFTD, "--version"], check=True, **AS_USER)
-    except (PermissionError, subprocess.CalledProcessError):
+    except PermissionError, subprocess.CalledProcessError:
         pytest.skip("needs root, and an installation that other users can read")
     with TemporaryDirectory() as name:  # other users cannot enter `tmp_path`
         directory = Path(name)

@@ -1,7 +1,5 @@
 """The move of a Celery application from Redis to a cluster with TLS and users."""
 
-from __future__ import annotations
-
 import json
 import re
 import textwrap

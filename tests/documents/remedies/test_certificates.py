@@ -1,7 +1,5 @@
 """Remedies for certificates that have expired, and for key files with the wrong permissions."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Remedies for damaged or missing files, and for states that differ."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import time

@@ -1,7 +1,5 @@
 """The remedies for tasks that fail or that kill their worker, in each framework."""
 
-from __future__ import annotations
-
 import os
 from importlib.metadata import version
 

@@ -1,7 +1,5 @@
 """Remedies for nodes that have run out of memory or inodes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The remedies for jobs that fail, do not run, run twice, or are interrupted by a crash."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

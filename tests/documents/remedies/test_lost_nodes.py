@@ -1,7 +1,5 @@
 """Remedies for nodes whose disks or addresses were lost, replaced or copied."""
 
-from __future__ import annotations
-
 import re
 import shutil
 

@@ -1,7 +1,5 @@
 """The recipes that report a failure to a person, and the remedies for a tube without workers."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

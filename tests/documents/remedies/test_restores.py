@@ -1,7 +1,5 @@
 """Remedies that take or restore a backup, also under systemd's user and after an upgrade."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

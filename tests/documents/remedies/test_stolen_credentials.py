@@ -1,7 +1,5 @@
 """Remedies for credentials that were stolen, lost or retired. They must end all unwanted access."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

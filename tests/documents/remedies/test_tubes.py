@@ -1,7 +1,5 @@
 """The remedies for floods, full tubes, evicted results, unknown outcomes and missed schedules."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Helpers for the tests of benchmarks."""
 
-from __future__ import annotations
-
 from raftd.lab.bench.loaders.raftd import RaftdConnection
 
 

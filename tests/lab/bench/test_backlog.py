@@ -1,7 +1,5 @@
 """Test the workload that empties a backlog. `test_servers.py` runs it against the other systems."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Test the load generator for the client protocol with a real node."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """`raftd bench entries`, with a small queue."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.lab.bench.entries import BENCHMARKS, Size, WorstCaseQueue, find_slowest

@@ -1,7 +1,5 @@
 """Test `raftd bench failover`."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

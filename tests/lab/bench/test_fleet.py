@@ -1,7 +1,5 @@
 """Test `raftd bench fleet`, and with it a cluster whose workers all connect at once."""
 
-from __future__ import annotations
-
 import io
 import re
 

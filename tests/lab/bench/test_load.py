@@ -1,7 +1,5 @@
 """Test the load generator with scripted servers, and the evaluation of its results."""
 
-from __future__ import annotations
-
 import io
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Test the reports of measurements: tables, files and plots."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import msgspec

@@ -1,7 +1,5 @@
 """Test the servers that `raftd bench` measures, and its clients, with the packages of Debian."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

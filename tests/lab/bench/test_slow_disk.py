@@ -1,7 +1,5 @@
 """The imitation of a cloud volume. It cannot be undone, so it runs in another process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Test the TLS layer of the load generator."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from concurrent.futures import ThreadPoolExecutor
@@ -55,6 +53,5 @@ def test_one_read_returns_all_records(connected):
 def test_handshake_ends_if_the_server_closes_the_connection(connected):
     files, _, client, server = connected
     server.shutdown(socket.SHUT_WR)
-    # Early releases of Python 3.11 report an unexpected end like a regular one.
-    with pytest.raises((ssl.SSLEOFError, ssl.SSLZeroReturnError)):
+    with pytest.raises(ssl.SSLEOFError):
         TlsSocket(client, files)

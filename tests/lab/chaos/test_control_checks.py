@@ -1,7 +1,5 @@
 """Each check of cancels, time limits and waits in `raftd chaos` can fail."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import msgspec

@@ -1,7 +1,5 @@
 """Test `raftd chaos`: the proxy between the nodes, and a short run."""
 
-from __future__ import annotations
-
 import shutil
 from random import Random
 from typing import Any

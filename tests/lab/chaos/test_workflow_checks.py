@@ -1,7 +1,5 @@
 """Each check of groups, parents, pipelines and replacing in `raftd chaos` can fail."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.lab.chaos.workflow_checks import AttemptRecord, ParentRecord, SeriesRecord, check

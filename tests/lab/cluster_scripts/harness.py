@@ -26,8 +26,6 @@ RAFTD_REWRITE=1 to write the current output to the files, then review the differ
     NAME closes           close the connection of client NAME
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The scripts in this directory. `harness.py` describes their commands."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Only messages and fsyncs take time. Their durations differ in the last digits, s
 operation shows how many of each it has waited for. A timer would add a duration that fits none.
 """
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import selectors

@@ -1,7 +1,5 @@
 """The round trips for sending many tasks, as in `docs/start/performance.md`."""
 
-from __future__ import annotations
-
 import pytest
 
 celery = pytest.importorskip("celery", reason="requires Celery: pip install '.[celery]'")

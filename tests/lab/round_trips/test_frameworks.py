@@ -3,8 +3,6 @@
 A run begins when the worker has the message, and ends when the acknowledgement is confirmed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

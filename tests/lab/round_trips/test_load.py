@@ -1,7 +1,5 @@
 """The fsyncs for which a put waits under load, as in `docs/start/performance.md`."""
 
-from __future__ import annotations
-
 from itertools import accumulate, cycle
 from random import Random
 from statistics import median

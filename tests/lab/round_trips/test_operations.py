@@ -1,7 +1,5 @@
 """The entries, round trips and fsyncs of basic operations, as in `docs/start/performance.md`."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 

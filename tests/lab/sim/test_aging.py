@@ -1,7 +1,5 @@
 """Runs with an aged cluster pass the boundary of each counter, and years of log time."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

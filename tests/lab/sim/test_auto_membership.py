@@ -1,7 +1,5 @@
 """Seeds with automatic membership pass, and their mutants violate the expected invariants."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

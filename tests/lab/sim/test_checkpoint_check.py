@@ -1,7 +1,5 @@
 """The simulator's check that a suspended job does not miss a signal (I74)."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.lab.sim import mutants

@@ -1,7 +1,5 @@
 """Tests of simulated time, connections and disks."""
 
-from __future__ import annotations
-
 from random import Random
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """The phase with a lasting fault passes, and its mutants violate the expected invariants."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

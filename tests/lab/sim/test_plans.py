@@ -4,8 +4,6 @@ Each plan passes, and fails with the mutant that it names. A plan without a muta
 alarm.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """The check of recorded calls detects each kind of error, and accepts correct calls."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.lab.sim.checks.recorded_calls import LogEntry, RecordedCall, check

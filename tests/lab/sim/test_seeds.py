@@ -3,8 +3,6 @@
 To examine a failure, run `raftd sim --seed NUMBER --trace`.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The simulator's checks of rates and declarations."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.lab.sim import mutants

@@ -1,7 +1,5 @@
 """The simulator's check that a worker has its stop time (I77)."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.lab.sim import mutants

@@ -1,7 +1,5 @@
 """Seeds with users detect bugs in permissions, quotas and schedules, and name the invariant."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.lab.sim_runner import find_detecting_seed

@@ -1,7 +1,5 @@
 """A node that the tests of a file share, each with its own tube."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

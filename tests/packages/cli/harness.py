@@ -1,7 +1,5 @@
 """Run `raftd` commands, and find the processes that they leave."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`raftd demo`, `bench` and `status` as a user runs them, with real nodes and a real beanstalkd."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """`raftd docs`, which shows the installed manual."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

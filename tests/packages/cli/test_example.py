@@ -1,7 +1,5 @@
 """`raftd example`, and the use of its files in the guides."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Helpers for tests with a local cluster."""
 
-from __future__ import annotations
-
 from raftd.client import Client
 from raftd.client.core.core import Core
 from raftd.protocol.schema import operations

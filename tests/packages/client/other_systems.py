@@ -5,8 +5,6 @@
 The offline checks need no node. The online checks use the node of `node-1.yaml` and $RAFTD_URL.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import selectors

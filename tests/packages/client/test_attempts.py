@@ -1,7 +1,5 @@
 """The decisions of a running task: how long its requests wait, and the verdict on its job."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

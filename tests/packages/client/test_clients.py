@@ -1,7 +1,5 @@
 """Test all three clients with real nodes, including failures."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time
@@ -66,7 +64,7 @@ def retry_until_reply(call: Any, seconds: float = 40) -> Any:
     while True:
         try:
             return call()
-        except (OutcomeUnknown, Unreachable):
+        except OutcomeUnknown, Unreachable:
             if time.monotonic() > deadline:
                 raise
 

@@ -1,7 +1,5 @@
 """Test time limits, cancelling, headers, waits, search and tracing with all three clients."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

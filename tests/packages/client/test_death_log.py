@@ -1,7 +1,5 @@
 """The hints in a worker's log of dead jobs."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """Exceptions can cross the boundary of a process, as in a pool of `multiprocessing`."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 

@@ -1,7 +1,5 @@
 """Test the imports of the clients, and the examples in their docstrings."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -4,8 +4,6 @@ Each program is run once for each of its points, from the first to the last, so 
 left to chance. The exceptions and tasks stay referenced, as they do in a log record or a debugger.
 """
 
-from __future__ import annotations
-
 import asyncio
 import linecache
 import signal

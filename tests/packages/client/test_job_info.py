@@ -1,7 +1,5 @@
 """The conversion of a job's state from the protocol, and the names of its fields."""
 
-from __future__ import annotations
-
 import pickle
 
 from msgspec.structs import asdict, astuple

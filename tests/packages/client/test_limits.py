@@ -1,7 +1,5 @@
 """Test follow-up puts, and results that are rejected or missing."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 import pytest

@@ -1,7 +1,5 @@
 """Test the errors for invalid documents and for slow handshakes."""
 
-from __future__ import annotations
-
 import math
 import socket
 from contextlib import suppress

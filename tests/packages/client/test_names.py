@@ -1,7 +1,5 @@
 """Test the public names of `raftd.client` and `raftd.work`."""
 
-from __future__ import annotations
-
 import inspect
 from unittest.mock import Mock
 

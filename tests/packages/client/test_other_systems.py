@@ -1,7 +1,5 @@
 """Test the clients and commands without the names that macOS or Windows lacks."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

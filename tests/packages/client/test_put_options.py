@@ -1,7 +1,5 @@
 """The options of a put: their signatures, and their conversion to the operation."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Test that all front ends reject unauthorized job operations in the same way."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

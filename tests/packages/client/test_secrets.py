@@ -1,7 +1,5 @@
 """Test that errors about a URL contain no secret that was given instead of a file name."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

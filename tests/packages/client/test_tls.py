@@ -1,7 +1,5 @@
 """Test TLS of the clients: URLs, files and the non-blocking socket."""
 
-from __future__ import annotations
-
 import select
 import socket
 import ssl

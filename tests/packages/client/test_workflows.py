@@ -1,7 +1,5 @@
 """Test groups, parent jobs, atomic steps and replacing with all three clients."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from datetime import UTC, datetime
 from threading import Timer

@@ -8,8 +8,6 @@ Nothing runs it: an expression of type `Any`, or of another type than asserted, 
 # mypy: enable-error-code="operator,assignment,return-value,call-overload,var-annotated"
 # mypy: enable-error-code="list-item,dict-item,type-var"
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from datetime import datetime
 from typing import assert_type

@@ -1,7 +1,5 @@
 """Synchronous wrappers of the three clients, so that all can run the same tests."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

@@ -1,7 +1,5 @@
 """Addresses of listeners, with names, IPv4 and IPv6."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.cli.support.argument_types import parse_endpoint

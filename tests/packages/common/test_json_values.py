@@ -1,7 +1,5 @@
 """The JSON of a body or a result can convert a value, but not lose it."""
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import dataclass

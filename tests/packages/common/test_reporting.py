@@ -1,7 +1,5 @@
 """Numbers in messages."""
 
-from __future__ import annotations
-
 import re
 
 from raftd.client.verdicts import Snooze

@@ -1,7 +1,5 @@
 """Encodings and line endings of the text files that raftd reads."""
 
-from __future__ import annotations
-
 import codecs
 from io import BytesIO
 

@@ -1,7 +1,5 @@
 """YAML as raftd reads and writes it: names and numbers keep their type."""
 
-from __future__ import annotations
-
 import pytest
 import yaml
 

@@ -1,7 +1,5 @@
 """Raft instances without a node. Each message and write waits until the test continues."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

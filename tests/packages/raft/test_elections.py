@@ -1,7 +1,5 @@
 """Elections and terms: rules R1 to R8, and sections 5.1, 5.2 and 5.4.1 of the paper."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.raft.election import Tally

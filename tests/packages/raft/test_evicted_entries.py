@@ -1,7 +1,5 @@
 """Entries that are not in memory are fetched from disk to be applied."""
 
-from __future__ import annotations
-
 from random import Random
 
 from raftd.raft.core import Raft

@@ -1,7 +1,5 @@
 """Leadership transfer: rule R32."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.common.errors import NotLeader, Overloaded

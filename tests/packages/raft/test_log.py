@@ -1,7 +1,5 @@
 """The log in memory: the terms of its entries, and the order of its indexes."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.raft.log import Log

@@ -1,7 +1,5 @@
 """Membership changes: rules R23 to R28."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import msgspec

@@ -1,7 +1,5 @@
 """Replication, commits, disks and reads: R9 to R16, R19 to R22, R33, R34, and §5.3, §5.4 and §8."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.common.errors import NotLeader, Overloaded

@@ -1,7 +1,5 @@
 """Elections and leaders with slow disks: rules R34 and R39."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.raft.messages import PreVote, PreVoteReply, RequestVote, RequestVoteReply

@@ -1,7 +1,5 @@
 """Messages that take longer than an election timeout to arrive: rule R7."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.common.limits import SNAPSHOT_CHUNKS_IN_FLIGHT

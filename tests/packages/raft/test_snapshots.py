@@ -1,7 +1,5 @@
 """Snapshots, purged logs, slow followers and diverged states: rules R29 to R31, and R38."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.common.limits import LIMITS, SNAPSHOT_CHUNKS_IN_FLIGHT, Limits

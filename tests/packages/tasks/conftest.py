@@ -1,7 +1,5 @@
 """A node that the tests of typed tasks share. Each test has an application with its own name."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

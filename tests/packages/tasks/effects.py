@@ -1,7 +1,5 @@
 """Steps that record their runs, for the tests of workflows."""
 
-from __future__ import annotations
-
 import asyncio
 
 from raftd.tasks import step

@@ -16,14 +16,13 @@ from functools import partial
 from ipaddress import IPv4Address, IPv6Network
 from pathlib import Path
 from types import MappingProxyType
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, Self, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, NewType, Self, TypedDict, TypeVar
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import pydantic
 from hypothesis import strategies as st
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, HttpUrl, RootModel, SecretStr
-from typing_extensions import TypedDict  # Pydantic rejects that of Python 3.11
 
 T = TypeVar("T")
 
@@ -134,7 +133,7 @@ class Price(BaseModel):
 
 @dataclasses.dataclass
 class Tree:
-    children: list["Tree"]
+    children: list[Tree]
 
 
 class Imported(BaseModel):
@@ -172,7 +171,7 @@ class Chain:
 
 
 @dataclasses.dataclass
-class Box(Generic[T]):
+class Box[T]:
     content: T
 
 

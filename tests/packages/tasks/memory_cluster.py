@@ -1,7 +1,5 @@
 """The cluster and the worker of a single job with steps, in memory and in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

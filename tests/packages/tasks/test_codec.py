@@ -1,7 +1,5 @@
 """The bodies and results of tasks, and the mistakes that a declaration rejects."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import subprocess
@@ -14,7 +12,7 @@ from enum import Enum
 from functools import partial
 from textwrap import dedent
 from types import ModuleType
-from typing import Annotated, Generic, Literal, TypeVar
+from typing import Annotated, Literal, TypeVar
 from uuid import UUID
 
 import pytest
@@ -61,7 +59,7 @@ class Renew(Subscribe):
     months: int
 
 
-class Page(BaseModel, Generic[T]):
+class Page[T](BaseModel):
     items: list[T]
 
 
@@ -278,7 +276,7 @@ def test_unsupported_annotation_is_raised_before_the_first_job(kind):
         declare(kind).app.list_handlers()
 
 
-LAZY_ANNOTATIONS = ["from __future__ import annotations"] + [""] * (sys.version_info >= (3, 14))
+LAZY_ANNOTATIONS = ["from __future__ import annotations", ""]
 
 
 def import_source(source, monkeypatch):

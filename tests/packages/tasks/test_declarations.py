@@ -1,7 +1,5 @@
 """The policies and schedules of tasks take effect, also if many workers start together."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shlex

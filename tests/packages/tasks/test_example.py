@@ -1,7 +1,5 @@
 """The application of `raftd example fastapi`, on PostgreSQL and on three nodes with TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Finding the finished jobs of a task."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

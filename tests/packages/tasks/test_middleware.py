@@ -1,7 +1,5 @@
 """Middleware, `retry_on`, and tasks that handle the dead jobs of other tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress

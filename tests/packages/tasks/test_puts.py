@@ -1,7 +1,5 @@
 """Batches, successors, `is_new`, tasks by name, and the timeout of an application."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import nullcontext, suppress

@@ -1,7 +1,5 @@
 """A run as its caller sees it: its lasting ID, its mailbox and the values of its steps."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass

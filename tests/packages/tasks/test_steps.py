@@ -1,7 +1,5 @@
 """Steps, sleeps, signals and children, on a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Steps in `raftd work`: when the worker stops, and when the cluster cannot store them."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

@@ -1,7 +1,5 @@
 """Putting tasks, running them with `run_tasks`, and following their jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import pickle

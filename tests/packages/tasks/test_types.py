@@ -1,7 +1,5 @@
 """mypy and pyright check the programs of users, in strict mode."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A value arrives as a direct call would pass it, or its sender gets an error with the remedy."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import math

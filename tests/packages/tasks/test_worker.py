@@ -1,7 +1,5 @@
 """`raftd work MODULE:APP`."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import signal

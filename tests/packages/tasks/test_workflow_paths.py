@@ -4,8 +4,6 @@ The time grows with the square of a program's size, so a large one is interrupte
 points. `RAFTD_WORKFLOW_SEEDS` sets the number of programs in the extended test, and omits no point.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re
@@ -135,7 +133,7 @@ class Attempt:
     async def _try(self, statement, call, path):
         try:
             await self.run_body(statement["body"], path)
-        except* (StepFailed, TaskFailed):
+        except* StepFailed, TaskFailed:
             await self.run_body(statement["handler"], path)
         finally:
             await self.run_body(statement["cleanup"], path)

@@ -1,7 +1,5 @@
 """Races, repeated names, step options, cancellations and single children, on a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

@@ -26,23 +26,23 @@ class Mail(BaseModel):
 
 
 @asynccontextmanager
-async def open_outbox() -> AsyncGenerator[list[Mail], None]:
+async def open_outbox() -> AsyncGenerator[list[Mail]]:
     yield []
 
 
 @contextmanager
-def open_counter() -> Generator[int, None, None]:
+def open_counter() -> Generator[int]:
     yield 0
 
 
 @contextmanager
-def log_context(job: RunningJob) -> Generator[None, None, None]:
+def log_context(job: RunningJob) -> Generator[None]:
     print(job.id, job.tube)
     yield
 
 
 @asynccontextmanager
-async def transaction(job: RunningJob) -> AsyncGenerator[None, None]:
+async def transaction(job: RunningJob) -> AsyncGenerator[None]:
     yield
 
 

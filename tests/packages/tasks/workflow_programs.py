@@ -32,8 +32,6 @@ program once for each point at which a worker can crash, and checks:
 5. The messages are received in the order of their sends, without gaps.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from itertools import count

@@ -1,7 +1,5 @@
 """A node that the tests of `raftd.testing` share."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.testing.scratch_node import ScratchNode

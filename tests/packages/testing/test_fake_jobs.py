@@ -1,7 +1,5 @@
 """Jobs for calling a worker function directly."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 

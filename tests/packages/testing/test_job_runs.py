@@ -1,7 +1,5 @@
 """Running the ready jobs of a tube in the thread of a test."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """The node behind `empty_node`, and the pytest plugin."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Fixtures for `raftd work`: a shared node, and workers with a tube for each test."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A Django project without a database, whose task runs Python code."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

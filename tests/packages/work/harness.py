@@ -1,7 +1,5 @@
 """Worker processes, and the functions that they run."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess
@@ -384,7 +382,7 @@ def put_failed_job(queue: Client, tube: str, body: str, failures: int) -> int:
 def has_exited(pid: int) -> bool:
     try:
         return " Z " in Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
 
 

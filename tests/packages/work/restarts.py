@@ -3,8 +3,6 @@
 python -m tests.packages.work.restarts COUNT [POOL]...
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

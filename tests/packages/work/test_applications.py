@@ -1,7 +1,5 @@
 """Workers for several applications, for patterns of tubes, and for hundreds of tasks."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """A job is done only if the puts that it has begun in the background are stored."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

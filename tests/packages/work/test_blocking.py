@@ -1,7 +1,5 @@
 """A worker keeps its jobs while functions block its event loop, its client or the GIL."""
 
-from __future__ import annotations
-
 import signal
 from math import inf
 from unittest.mock import Mock

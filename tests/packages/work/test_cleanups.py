@@ -1,7 +1,5 @@
 """A client and a worker with a job that was cancelled after its steps had begun."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.client import internal

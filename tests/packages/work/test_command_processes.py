@@ -1,7 +1,5 @@
 """No process of a command or a function outlives the attempt that is stopped."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The context variables of jobs, in a worker and in `run_tasks`."""
 
-from __future__ import annotations
-
 import asyncio
 import runpy
 from contextvars import Context, ContextVar

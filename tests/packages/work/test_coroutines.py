@@ -1,7 +1,5 @@
 """The surroundings of an `async def` function, with and without ordinary functions beside it."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.testing.local_cluster import wait_for

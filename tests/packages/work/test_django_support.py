@@ -1,7 +1,5 @@
 """Typed tasks that use Django: its setup, its database connections and its caches."""
 
-from __future__ import annotations
-
 import pytest
 
 pytest.importorskip("django", reason="requires pip install '.[django]'")

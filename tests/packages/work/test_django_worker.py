@@ -1,7 +1,5 @@
 """The supervisor and the defaults of `raftd work` in `manage.py raftd_worker`."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """However a function ends, only its own job is affected."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.testing.local_cluster import wait_for

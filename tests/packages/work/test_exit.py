@@ -1,7 +1,5 @@
 """Test that nothing that a function leaves behind prevents the exit of a worker process."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from unittest.mock import Mock

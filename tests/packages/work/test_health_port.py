@@ -1,7 +1,5 @@
 """The probes of `--health-port`."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """The threads and variables that an attempt leaves behind must not disable later jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

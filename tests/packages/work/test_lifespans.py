@@ -1,7 +1,5 @@
 """`raftd work --lifespan`."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

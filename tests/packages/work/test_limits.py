@@ -1,7 +1,5 @@
 """Follow-ups and rejected results in `raftd work`."""
 
-from __future__ import annotations
-
 import pytest
 
 pytestmark = [pytest.mark.extended, pytest.mark.slow]

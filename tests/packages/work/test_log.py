@@ -1,7 +1,5 @@
 """A worker and its log survive the application's logging configuration, and a stalled reader."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.testing.local_cluster import wait_for

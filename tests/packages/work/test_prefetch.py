@@ -1,7 +1,5 @@
 """Test the prefetching of `raftd work` without --prefetch."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 

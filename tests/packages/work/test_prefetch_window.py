@@ -1,7 +1,5 @@
 """Test how many jobs a worker prefetches, and when it hands them back."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.client import PolicyDocument

@@ -1,7 +1,5 @@
 """Test the conditions for prefetching, with a client core whose node the test controls."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

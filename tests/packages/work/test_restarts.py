@@ -1,7 +1,5 @@
 """A short run of `restarts.py`."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.packages.client.harness import url

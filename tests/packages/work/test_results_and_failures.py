@@ -1,7 +1,5 @@
 """Results, tracebacks and log messages of `raftd work`."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

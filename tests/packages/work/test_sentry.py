@@ -1,7 +1,5 @@
 """`RaftdIntegration` with Sentry's SDK, whose transport writes to a file."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Time limits and cancellations in `raftd work`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from unittest.mock import Mock

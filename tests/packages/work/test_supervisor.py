@@ -1,7 +1,5 @@
 """The supervisor of `raftd work` replaces frozen and worn-out processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

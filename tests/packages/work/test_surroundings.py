@@ -1,7 +1,5 @@
 """A worker copes with unusual exceptions, and with the state of its process and its machine."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -35,7 +33,6 @@ class ResponseError(Exception):
 
 
 def test_exception_that_cannot_be_formatted_keeps_its_frames():
-    """Python 3.11 lets the KeyError for `__notes__` escape."""
     try:
         raise ResponseError("down\nforged")
     except ResponseError:

@@ -1,7 +1,5 @@
 """`raftd work` with several tubes, and with --burst."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.testing.local_cluster import wait_for

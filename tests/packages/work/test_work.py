@@ -1,7 +1,5 @@
 """Test `raftd work` with a real node."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Groups, parent jobs and successors in `raftd work`."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from threading import Timer

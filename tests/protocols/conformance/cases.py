@@ -1,7 +1,5 @@
 """The cases of the conformance suite. They know a client only by its commands."""
 
-from __future__ import annotations
-
 import re
 import signal
 import time

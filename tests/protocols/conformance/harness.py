@@ -1,7 +1,5 @@
 """The cluster of the conformance suite, and the control of a client's programs."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A TCP relay that makes a node appear faulty to one client, without affecting the others."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

@@ -1,7 +1,5 @@
 """Run each case for the client of each language, on three nodes with TLS and a user."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import ExitStack
 

@@ -1,7 +1,5 @@
 """For each duty of a client, the suite fails a client that neglects only that duty."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import pytest

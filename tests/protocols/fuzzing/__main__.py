@@ -5,8 +5,6 @@ input within a second and behaves as described in `targets.py`. All of them toge
 much additional memory as the largest frame.
 """
 
-from __future__ import annotations
-
 import argparse
 import resource
 import signal

@@ -5,8 +5,6 @@ The arguments are the name of the decoder and options of libFuzzer, for example
 some versions of Python only.
 """
 
-from __future__ import annotations
-
 import sys
 from random import Random
 from tempfile import TemporaryDirectory

@@ -1,7 +1,5 @@
 """The corpus and its random mutations."""
 
-from __future__ import annotations
-
 from functools import cache
 from pathlib import Path
 from random import Random

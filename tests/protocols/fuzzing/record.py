@@ -4,8 +4,6 @@ The script runs a cluster of three nodes, and stores a few examples of each kind
 messages and files.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections import defaultdict

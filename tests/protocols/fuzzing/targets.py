@@ -1,7 +1,5 @@
 """Decoders with their checks: each returns a valid value, or raises only its documented error."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 
@@ -121,7 +119,7 @@ def piece(data: bytes, random: Random) -> bool:
     try:
         loader.feed(_FIRST_PIECES[random.randrange(len(_FIRST_PIECES))])
         loader.feed(data)
-    except (CorruptionError, TooOld):
+    except CorruptionError, TooOld:
         return False
     return True
 
@@ -144,7 +142,7 @@ def snapshot(data: bytes, random: Random) -> bool:
         for part in reader.pieces():
             loader.feed(part)
         loader.finish()
-    except (CorruptionError, TooOld):
+    except CorruptionError, TooOld:
         return False
     return True
 

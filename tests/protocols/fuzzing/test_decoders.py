@@ -1,7 +1,5 @@
 """A small number of randomly changed inputs, and structures that hypothesis generates."""
 
-from __future__ import annotations
-
 from random import Random
 
 import msgspec

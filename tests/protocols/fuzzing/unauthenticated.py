@@ -5,8 +5,6 @@ for each input. The cluster has users, so no input may change or disclose anythi
 exception, or leave data behind.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """The examples of the guide, and a secure cluster with HAProxy to run them against."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The proxy, the workers of the guide and an HTTP worker, on a cluster with TLS and users."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A fleet of workers behind one proxy."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing
 
 import pytest

@@ -1,7 +1,5 @@
 """The Go worker of the reference, on a cluster with TLS and users."""
 
-from __future__ import annotations
-
 import signal
 import socket
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The OpenAPI document gives code generators the right types."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

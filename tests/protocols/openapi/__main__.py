@@ -4,8 +4,6 @@ A response that differs from the specification, a status of 500 or a traceback i
 error.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

@@ -1,14 +1,12 @@
 """Hooks that change the requests of schemathesis."""
 
-from __future__ import annotations
-
 import schemathesis
 
 
 def _is_valid_timeout(fields):
     try:
         return 0 < float(fields["timeout_s"]) <= 55
-    except (LookupError, OverflowError, TypeError, ValueError):
+    except LookupError, OverflowError, TypeError, ValueError:
         return False
 
 

@@ -1,7 +1,5 @@
 """The specification has all fields of all events."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """`manage.py raftd_worker`: `raftd work` for the queues of a backend."""
 
-from __future__ import annotations
-
 import logging
 from argparse import ArgumentParser
 from typing import Any

@@ -3,8 +3,6 @@
 Each node has one connection with two batches in flight, for raftd and for NATS.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 from array import array

@@ -1,7 +1,5 @@
 """The steps of `raftd bench capacity`, and the table of their results."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tempfile
@@ -9,7 +7,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 from rich import box
 from rich.console import Console
@@ -41,8 +38,6 @@ from raftd.protocol.wire.client import (
     StatusRequest,
 )
 from raftd.testing.local_cluster import LocalCluster, wait_for
-
-_Reply = TypeVar("_Reply")
 
 _NODES = 3
 _STREAM = "capacity"
@@ -263,7 +258,7 @@ class CapacityBenchmark:
     def _status(self, node: int) -> Status:
         return self._request(node, StatusRequest(1), Status)
 
-    def _request(self, node: int, request: Request, kind: type[_Reply]) -> _Reply:
+    def _request[Reply](self, node: int, request: Request, kind: type[Reply]) -> Reply:
         self._wait(lambda: self._cluster.stats(node), f"node {node}")
         with AdminConnection(self._cluster.address(node, "client"), TIMEOUT_S) as connection:
             reply = connection.send_request(request).reply

@@ -1,7 +1,5 @@
 """The memory and disk usage of processes, and the pauses of a node."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

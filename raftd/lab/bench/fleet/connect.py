@@ -4,8 +4,6 @@ Each client logs in with a certificate, as in a PHP script or a serverless funct
 run one after another, so their puts do not share log entries.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """The events that the fleet goes through, and their results."""
 
-from __future__ import annotations
-
 import ssl
 import threading
 import time

@@ -4,8 +4,6 @@ Each worker has the `Link` of the Python client, so it follows the real rules fo
 and reconnection. It does not search for a leader, and all workers share one TLS context.
 """
 
-from __future__ import annotations
-
 import selectors
 import socket
 import ssl
@@ -91,7 +89,7 @@ class LightWorker:
             self._read(self._socket, now_s)
         except ssl.SSLWantReadError:
             pass
-        except (OSError, RaftdError):
+        except OSError, RaftdError:
             self._disconnect(now_s)
         else:
             self._flush(now_s)

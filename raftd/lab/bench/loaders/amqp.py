@@ -5,8 +5,6 @@ acknowledgement. AMQP does not confirm acknowledgements, so a delete is complete
 One acknowledgement covers all deliveries that arrive together.
 """
 
-from __future__ import annotations
-
 import struct
 
 from raftd.common.errors import LoadError

@@ -1,7 +1,5 @@
 """Background load during a measurement: waiting jobs, tubes and idle connections."""
 
-from __future__ import annotations
-
 import resource
 import socket
 from typing import Self

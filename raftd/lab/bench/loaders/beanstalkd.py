@@ -1,7 +1,5 @@
 """A line protocol client for raftd and beanstalkd."""
 
-from __future__ import annotations
-
 import re
 
 from raftd.lab.bench.loaders.connection import LoadConnection, unexpected_reply

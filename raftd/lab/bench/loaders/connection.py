@@ -1,7 +1,5 @@
 """Base class for load generator clients."""
 
-from __future__ import annotations
-
 import socket
 from abc import ABC, abstractmethod
 

@@ -16,8 +16,6 @@ Individual jobs are not tracked, so handoff latency is measured from the oldest 
 the next completed delete.
 """
 
-from __future__ import annotations
-
 import resource
 import select
 import sys

@@ -1,7 +1,5 @@
 """A client for raftd's HTTP API that sends JSON over a persistent connection."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 

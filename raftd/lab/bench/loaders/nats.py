@@ -5,8 +5,6 @@ request. A delete acknowledges the message and waits for confirmation, without w
 might be redelivered.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from typing import Any

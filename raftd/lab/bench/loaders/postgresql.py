@@ -5,8 +5,6 @@ together share a transaction, because a connection can have only one commit in p
 statement reserves all jobs that are requested together, and another deletes them.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import deque
 

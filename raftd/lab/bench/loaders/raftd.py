@@ -1,7 +1,5 @@
 """A client for raftd's client protocol that uses batches and pushed jobs."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 

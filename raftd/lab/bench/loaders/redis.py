@@ -4,8 +4,6 @@ A put is an LPUSH. A reserve is a BLMOVE to the worker's own list, from which th
 recovered if the worker failed. A delete is an LREM from that list.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Literal
 

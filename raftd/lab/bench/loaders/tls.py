@@ -1,7 +1,5 @@
 """TLS for the load generator, which is the same for all protocols."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from functools import cache

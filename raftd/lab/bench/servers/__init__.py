@@ -5,8 +5,6 @@ systems. Read `base.py` for that interface, then `raftd.py`. `processes.py` runs
 and `slow_disk.py` delays their fsyncs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

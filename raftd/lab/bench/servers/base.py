@@ -1,7 +1,5 @@
 """Base classes for the servers."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import socket
@@ -11,7 +9,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from raftd.common.errors import LoadError, LocalError
 from raftd.lab.bench.loaders.generator import CONNECTIONS, Protocol
@@ -26,8 +24,6 @@ HOST = "127.0.0.1"
 _START_TIMEOUT_S = 240.0
 #: Number of jobs that `fill` puts at a time.
 FILL_BATCH = 1_000
-
-_T = TypeVar("_T")
 
 
 class NotInstalled(LocalError):
@@ -138,14 +134,14 @@ class ExternalServer(Server):
     def restart(self) -> None:
         self._group.restart()
 
-    def _wait_until(self, condition: Callable[[], _T | None], description: str) -> _T:
+    def _wait_until[T](self, condition: Callable[[], T | None], description: str) -> T:
         """Poll like `wait_for`. Retry after failed requests, unless a process has exited."""
 
-        def attempt() -> _T | None:
+        def attempt() -> T | None:
             self.check()
             try:
                 return condition()
-            except (OSError, LoadError):
+            except OSError, LoadError:
                 return None
 
         return wait_for(attempt, _START_TIMEOUT_S, f"{description} of {self.name}")

@@ -1,7 +1,5 @@
 """A beanstalkd server."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A NATS JetStream cluster."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path

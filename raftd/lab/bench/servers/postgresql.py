@@ -1,7 +1,5 @@
 """A PostgreSQL server, optionally with a synchronous standby."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

@@ -1,7 +1,5 @@
 """Run server processes, and read their resource usage."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

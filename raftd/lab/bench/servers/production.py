@@ -1,7 +1,5 @@
 """A raftd cluster that is configured as in production: TLS, a user, a policy and workers."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing
 from pathlib import Path
 

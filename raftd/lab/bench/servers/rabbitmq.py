@@ -1,7 +1,5 @@
 """A RabbitMQ cluster."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """A Redis server, optionally with a replica."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing
 from pathlib import Path
 

@@ -8,8 +8,6 @@ Concurrent calls are delayed concurrently. Limits on operations or bytes per sec
 imitated.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os

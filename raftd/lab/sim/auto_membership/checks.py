@@ -1,7 +1,5 @@
 """The invariants of automatic membership (I38 to I41 in `docs/reference/rules.md`)."""
 
-from __future__ import annotations
-
 from raftd.lab.sim.checks.records import require
 from raftd.lab.sim.environment.process import Process
 from raftd.raft.messages import Configuration

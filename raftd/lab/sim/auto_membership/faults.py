@@ -1,7 +1,5 @@
 """Faults of machines, volumes and DNS. At most a minority of the volumes is lost at any time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple

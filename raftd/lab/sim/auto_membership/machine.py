@@ -1,7 +1,5 @@
 """A machine in a slot. Like `daemon/process.py`, it runs a newcomer and then a node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Generate the options and events of a run with automatic membership."""
 
-from __future__ import annotations
-
 from random import Random
 
 from msgspec.structs import replace

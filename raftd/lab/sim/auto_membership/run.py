@@ -1,7 +1,5 @@
 """Run one seed with automatic membership, and check that the cluster recovers."""
 
-from __future__ import annotations
-
 from raftd.lab.sim.auto_membership.faults import SlotFaults
 from raftd.lab.sim.auto_membership.world import SlotWorld
 from raftd.lab.sim.checks.records import require

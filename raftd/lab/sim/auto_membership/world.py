@@ -1,7 +1,5 @@
 """The simulated world with automatic membership: machines, volumes, DNS and the network."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from random import Random
 

@@ -32,8 +32,6 @@ The invariants are checked in these modules, and in those that they call:
 - `raftd/lab/sim/lasting/`: I66-I70
 """
 
-from __future__ import annotations
-
 from raftd.lab.sim.checks.bodies import watch_bodies
 from raftd.lab.sim.checks.comparison import watch_verdicts
 from raftd.lab.sim.checks.durability import check_recovery

@@ -1,7 +1,5 @@
 """Checks on users, permissions and quotas after each applied entry (I34 to I37)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

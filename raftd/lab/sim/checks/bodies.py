@@ -1,7 +1,5 @@
 """Checks on the durability of body files and the content of loaded bodies (I43, I44, I54, I60)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 from zlib import crc32

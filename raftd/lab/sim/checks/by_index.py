@@ -1,39 +1,34 @@
 """A list that is addressed by log index, because the log of an aged cluster does not start at 1."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
-from typing import Generic, TypeVar
-
-_T = TypeVar("_T")
 
 
-class ByIndex(Generic[_T]):
+class ByIndex[T]:
     """A value for each log index from `first_index` to `last_index`."""
 
     __slots__ = ("_values", "first_index", "last_index")
 
-    def __init__(self, first_index: int, values: Iterable[_T] = ()) -> None:
+    def __init__(self, first_index: int, values: Iterable[T] = ()) -> None:
         self._values = list(values)
         self.first_index = first_index
         self.last_index = first_index + len(self._values) - 1
 
-    def __iter__(self) -> Iterator[_T]:
+    def __iter__(self) -> Iterator[T]:
         return iter(self._values)
 
-    def __getitem__(self, index: int) -> _T:
+    def __getitem__(self, index: int) -> T:
         if index < self.first_index:
             raise IndexError(index)
         return self._values[index - self.first_index]
 
     @property
-    def last(self) -> _T:
+    def last(self) -> T:
         return self._values[-1]
 
-    def get(self, index: int) -> _T | None:
+    def get(self, index: int) -> T | None:
         return self[index] if self.first_index <= index <= self.last_index else None
 
-    def append(self, value: _T) -> None:
+    def append(self, value: T) -> None:
         self._values.append(value)
         self.last_index += 1
 
@@ -42,5 +37,5 @@ class ByIndex(Generic[_T]):
         del self._values[max(0, last_index + 1 - self.first_index) :]
         self.last_index = self.first_index + len(self._values) - 1
 
-    def copy_up_to(self, last_index: int) -> ByIndex[_T]:
+    def copy_up_to(self, last_index: int) -> ByIndex[T]:
         return ByIndex(self.first_index, self._values[: last_index + 1 - self.first_index])

@@ -3,8 +3,6 @@
 The state machine's counters must match those computed from the model's jobs (I24).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Checks on the conclusions that nodes draw from comparing their states (I58)."""
 
-from __future__ import annotations
-
 from raftd.lab.sim.checks.records import RunRecord, require
 from raftd.lab.sim.environment.process import Process
 from raftd.server.node.peers.comparison.verdict import StateVerdict

@@ -1,7 +1,5 @@
 """Checks that nodes acknowledge only durable state, and recover it after a restart."""
 
-from __future__ import annotations
-
 from raftd.common.errors import CorruptionError
 from raftd.common.limits import Limits
 from raftd.lab.sim.checks.logs import entry_appended

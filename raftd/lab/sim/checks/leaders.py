@@ -1,7 +1,5 @@
 """Checks on elections and leaders."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftd.common.limits import TICK_MS

@@ -3,8 +3,6 @@
 The check does not use the model, which shares the costs of the state machine.
 """
 
-from __future__ import annotations
-
 from raftd.common.limits import MAX_GROUP_LENGTH
 from raftd.lab.sim.checks.records import require
 from raftd.protocol.schema import commands as c

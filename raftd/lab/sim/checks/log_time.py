@@ -1,7 +1,5 @@
 """Check that log time keeps pace with real time, even after restarts with wrong clocks."""
 
-from __future__ import annotations
-
 from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.environment.scheduler import US_PER_MS
 

@@ -1,7 +1,5 @@
 """Checks on appended, truncated and committed entries."""
 
-from __future__ import annotations
-
 import msgspec
 
 from raftd.lab.sim.checks.records import (

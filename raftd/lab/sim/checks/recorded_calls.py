@@ -5,8 +5,6 @@ the log through the model once and compare the replies. The calls can come from 
 from a real cluster, where the clients' session numbers are unknown.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple

@@ -7,8 +7,6 @@ Each recorded log begins with a placeholder: entry 0, or the last entry before t
 cluster is aged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 from zlib import crc32

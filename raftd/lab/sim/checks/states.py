@@ -1,7 +1,5 @@
 """Checks on state machines: applied entries, snapshots and agreement with the model."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from zlib import crc32

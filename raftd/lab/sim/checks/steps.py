@@ -1,7 +1,5 @@
 """The checks that run after each step of a process."""
 
-from __future__ import annotations
-
 from raftd.lab.sim.checks.durability import check_recovered_tail
 from raftd.lab.sim.checks.leaders import check_leader
 from raftd.lab.sim.checks.logs import commit_advanced, log_changed

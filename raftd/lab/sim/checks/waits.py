@@ -1,7 +1,5 @@
 """Check that a node answers a wait once its job has ended or its result record exists (I46)."""
 
-from __future__ import annotations
-
 from raftd.lab.sim.checks.records import require
 from raftd.lab.sim.environment.process import Process
 from raftd.protocol.schema.users import ALL_TUBES, Grant, Right

@@ -4,8 +4,6 @@ They can read all tubes. Each answer is recorded as a read, which `sim/checks/re
 compares with the model (I46, I47).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

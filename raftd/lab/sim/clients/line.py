@@ -4,8 +4,6 @@ They send pipelined requests, disconnect at any time, and reconnect to other nod
 `sim/checks/recorded_calls.py` checks their requests and replies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol
 from zlib import crc32

@@ -5,8 +5,6 @@ connection, or whose node stops, connects to another node and resumes its sessio
 neither sends nor receives.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random

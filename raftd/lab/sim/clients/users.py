@@ -4,8 +4,6 @@ Clients and the administrator read the existing users from the model, as people 
 own credentials. A credential can still be revoked, or expire, before its command is applied.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from raftd.lab.sim.model.auth.users import is_operator

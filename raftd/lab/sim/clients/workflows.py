@@ -1,7 +1,5 @@
 """Random operations on groups, parents, successors, checkpoints, unique keys and result records."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 

@@ -5,8 +5,6 @@ changes to `durable`. When simulating a power failure, the caller chooses which 
 survive.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from copy import copy as copy_shallowly

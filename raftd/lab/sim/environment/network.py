@@ -7,8 +7,6 @@ it stays cut for too long, the connection breaks and partially received frames a
 A link can have a bandwidth. A long frame then arrives in pieces, and later frames wait behind it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import combinations
 from random import Random

@@ -8,8 +8,6 @@ number of messages sent. The process receives no input during that time, so expe
 ticks and heartbeats as it would in production.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator

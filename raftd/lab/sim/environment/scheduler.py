@@ -4,8 +4,6 @@ Calls run in chronological order, with ties broken by scheduling order. The clas
 subset of Twisted's IReactorTime that raftd uses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import Any

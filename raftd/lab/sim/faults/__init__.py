@@ -6,8 +6,6 @@ from the state of the simulation at that moment, so a plan remains valid when ev
 Read `fault.py`, then the table below, which names the module for each kind of fault.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftd.lab.sim.faults import (

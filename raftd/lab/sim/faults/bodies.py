@@ -1,7 +1,5 @@
 """Faults of body files. Unlike other damage, they can affect any number of nodes."""
 
-from __future__ import annotations
-
 from raftd.lab.sim.faults.fault import Fault
 from raftd.lab.sim.simulation import Simulation
 from raftd.server.jobs.model.job import StoredBody

@@ -1,7 +1,5 @@
 """Faults that change wall clocks."""
 
-from __future__ import annotations
-
 from raftd.lab.sim.environment.scheduler import US_PER_MS
 from raftd.lab.sim.faults.fault import Fault
 from raftd.lab.sim.faults.processes import crash

@@ -1,7 +1,5 @@
 """Disk faults: delays, I/O errors, lack of space and corruption."""
 
-from __future__ import annotations
-
 from raftd.lab.sim.environment.disk import DAMAGES
 from raftd.lab.sim.environment.scheduler import US_PER_MS
 from raftd.lab.sim.faults.fault import Fault

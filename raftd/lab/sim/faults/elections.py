@@ -1,7 +1,5 @@
 """Leader failures that are timed to test the safety of the next election."""
 
-from __future__ import annotations
-
 from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.environment.scheduler import US_PER_MS
 from raftd.lab.sim.faults.disks import damage_log_tail

@@ -1,7 +1,5 @@
 """The parameters of a fault."""
 
-from __future__ import annotations
-
 import msgspec
 
 from raftd.lab.sim.environment.process import Process

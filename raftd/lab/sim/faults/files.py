@@ -1,7 +1,5 @@
 """Damage to the segments and snapshots of one voter that it must notice, or must tolerate."""
 
-from __future__ import annotations
-
 from raftd.lab.sim.damage import COVERED
 from raftd.lab.sim.environment.disk import Disk
 from raftd.lab.sim.environment.process import Process

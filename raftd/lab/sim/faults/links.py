@@ -1,7 +1,5 @@
 """Network faults: partitions, slow links and broken connections."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 from raftd.lab.sim.environment.scheduler import US_PER_MS

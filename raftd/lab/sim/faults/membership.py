@@ -1,7 +1,5 @@
 """Administrative requests: membership changes and leadership transfers."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from raftd.lab.sim.checks import Violation

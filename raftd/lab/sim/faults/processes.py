@@ -1,7 +1,5 @@
 """Faults that terminate or suspend processes."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from raftd.lab.sim.environment.scheduler import US_PER_MS

@@ -1,7 +1,5 @@
 """Backups, and faults during snapshot transfers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftd.lab.sim.checks.states import check_backup

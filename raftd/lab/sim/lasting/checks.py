@@ -1,7 +1,5 @@
 """The bounds that hold while one fault lasts (I66 to I70)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftd.lab.sim.checks.records import require

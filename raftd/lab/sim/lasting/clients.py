@@ -1,7 +1,5 @@
 """Producers and workers that know all addresses, and let the client core choose their node."""
 
-from __future__ import annotations
-
 from functools import partial
 from math import inf
 from typing import Any

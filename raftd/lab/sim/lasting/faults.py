@@ -1,7 +1,5 @@
 """Set the speed of healthy disks and links, and begin a lasting fault."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import permutations
 

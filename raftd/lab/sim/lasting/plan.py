@@ -1,7 +1,5 @@
 """Generate the lasting fault of a seed, and the puts that the cluster must serve meanwhile."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 

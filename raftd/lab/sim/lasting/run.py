@@ -1,7 +1,5 @@
 """Run the phase with a lasting fault."""
 
-from __future__ import annotations
-
 from raftd.lab.sim.checks.final.convergence import check_calls
 from raftd.lab.sim.checks.states import compare_states
 from raftd.lab.sim.environment.scheduler import US_PER_MS

@@ -3,8 +3,6 @@
 The model evicts all excess data in one entry, because a simulation has only a few items.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, NamedTuple
 

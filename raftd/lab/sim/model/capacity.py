@@ -4,8 +4,6 @@ A job with the field `value` is a framework's result record: [key, owner, set, i
 of a result record that was pinned below level 10 is None.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftd.lab.sim.model import budgets, history, policies, tracking

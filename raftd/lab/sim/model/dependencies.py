@@ -5,8 +5,6 @@ A job has the id of its `parent` and of its `replacement` until it ends, or 0. A
 `WAITING_MS` is added to its deadline.
 """
 
-from __future__ import annotations
-
 from itertools import count
 from typing import Any
 

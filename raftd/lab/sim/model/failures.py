@@ -4,8 +4,6 @@ A session's `delivered` is the highest token that its closed connections can hav
 if that is unknown. Its `absent` is the time since which its worker may be lost, or 0.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftd.lab.sim.model import budgets, groups, policies, sizes, tracking

@@ -4,8 +4,6 @@ A job has its `group`, its `position` in the group's line (None outside the line
 which it `holds` its group. `Model.groups` has the turns and rules for each tube with groups.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Any
 

@@ -4,8 +4,6 @@
 level 13, its number is 0, and it counts with its job.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftd.lab.sim.model import dependencies, sizes, tracking

@@ -4,8 +4,6 @@ A policy is a dict that holds the fields from its log entry, its version and its
 Each job's policy record is stored in the job itself (`_NEW_POLICY_RECORD`).
 """
 
-from __future__ import annotations
-
 from itertools import zip_longest
 from math import ceil
 from typing import Any

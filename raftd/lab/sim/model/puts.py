@@ -1,7 +1,5 @@
 """Reference model of the puts of several jobs, of replacing, and of finishing with successors."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

@@ -8,8 +8,6 @@ The model also counts work in work units, because all nodes must exhaust an entr
 same command (docs/internals/decisions.md: Bounded work).
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Reference model of the waiters of unreachable nodes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 Model = Any  # avoids a circular import

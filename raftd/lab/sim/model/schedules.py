@@ -4,8 +4,6 @@ A schedule is a dict of its version, plan, paused flag, next and last occurrence
 counters. `completed_schedules` has the one-time schedules that have run, by name and owner.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftd.lab.sim.model import capacity, policies

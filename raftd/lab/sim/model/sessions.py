@@ -18,8 +18,6 @@ A session is a dict:
 | `declared` | temporary tubes |
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftd.lab.sim.model import (

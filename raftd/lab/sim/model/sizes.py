@@ -1,7 +1,5 @@
 """The sizes of the items of the reference model, in bytes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftd.lab.sim.model import tracking

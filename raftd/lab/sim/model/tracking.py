@@ -3,8 +3,6 @@
 The data is stored in the job itself (`new_job`). The model remembers the outcomes of all jobs.
 """
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

@@ -3,8 +3,6 @@
 The model scans all leases after each state change to find the tubes that are in use.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftd.lab.sim.model import groups

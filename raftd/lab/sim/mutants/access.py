@@ -1,7 +1,5 @@
 """Mutants for users, permissions and quotas."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftd.lab.sim.mutants.focus import Focus

@@ -1,7 +1,5 @@
 """Mutants for automatic membership, and for the detection of rolled-back disks."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 from typing import Any

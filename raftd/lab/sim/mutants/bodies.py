@@ -1,7 +1,5 @@
 """Mutants for body files."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftd.lab.sim.mutants.registry import mutant

@@ -1,7 +1,5 @@
 """Bugs in the limits: growth beyond the allowances (I52), and queues that do not drain (I53)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Mutants for the comparison of states, and the rebuild of a diverged node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

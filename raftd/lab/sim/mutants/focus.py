@@ -4,8 +4,6 @@ Few ordinary seeds combine the events that a rare mutant needs, and a recorded s
 `plan.py` or the timing of a run changes. A focused plan detects it within a few seeds.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any, NamedTuple
 

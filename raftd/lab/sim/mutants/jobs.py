@@ -1,7 +1,5 @@
 """Mutants for the state machine: jobs, tubes, timers and work limits."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from typing import Any

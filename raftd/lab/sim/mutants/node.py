@@ -1,7 +1,5 @@
 """Mutants for `raftd.server.node`: sessions, gateways, reads and leader proposals."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

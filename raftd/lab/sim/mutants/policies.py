@@ -1,7 +1,5 @@
 """Mutants for tube policies, schedules and dead letter replay."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Mutants for `raftd.raft`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Mutants for changes of schedules, one-time schedules and idle periods."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftd.lab.sim.mutants.focus import Focus

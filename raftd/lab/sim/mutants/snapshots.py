@@ -1,7 +1,5 @@
 """Mutants for state machine snapshots."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

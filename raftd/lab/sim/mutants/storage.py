@@ -1,7 +1,5 @@
 """Mutants for `raftd.server.storage` and the simulated disk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Mutants for time limits, cancellations, headers, failures, waits and searches."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

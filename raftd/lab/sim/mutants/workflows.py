@@ -1,7 +1,5 @@
 """Mutants for turns, groups, parent jobs, replacing, successors and checkpoints."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

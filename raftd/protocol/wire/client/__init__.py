@@ -8,8 +8,6 @@ Read `base.py` and `session.py`, then `encoding.py`, which lists all requests an
 modules have the messages of one subject each. Other packages import all names from here.
 """
 
-from __future__ import annotations
-
 from raftd.protocol.wire.client.attention import (
     AttentionFound,
     AttentionRequest,

@@ -1,7 +1,5 @@
 """Messages that report what needs attention (docs/reference/alerts.md)."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from raftd.protocol.schema.levels import Since

@@ -1,7 +1,5 @@
 """Messages that create and download a backup."""
 
-from __future__ import annotations
-
 from raftd.protocol.wire.client.base import BaseMessage, BaseRequest
 
 

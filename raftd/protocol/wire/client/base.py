@@ -1,7 +1,5 @@
 """The base classes of messages, and the replies that many requests share."""
 
-from __future__ import annotations
-
 import msgspec
 
 from raftd.raft.admin_results import AdminOutcome

@@ -1,10 +1,7 @@
 """The lists of all requests and replies, and their encoding and decoding."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import cache
-from typing import TypeVar
 
 import msgspec
 
@@ -36,7 +33,6 @@ from raftd.protocol.wire.unknown_fields import drop_unknown_fields
 
 _MAGIC = b"raftd-client"
 VERSION = 1
-_Hello = TypeVar("_Hello", "NodeHello", "AttachedHello")
 Read = (
     schedules.SchedulesRequest
     | jobs.CountRequest
@@ -148,7 +144,9 @@ def decode_client_hello(body: bytes) -> ClientHello | SessionHello:
     return decode_body(data, ClientHello) if is_short else decode_body(data, SessionHello)
 
 
-def _decode_hello_reply(kind: type[_Hello], body: bytes) -> _Hello:
+def _decode_hello_reply[Hello: ("NodeHello", "AttachedHello")](
+    kind: type[Hello], body: bytes
+) -> Hello:
     """Decode the reply to a hello.
 
     Raises HelloRefused if the node refuses the client, UnknownUser if authentication failed, and

@@ -1,7 +1,5 @@
 """Messages that read, search, count and wait for jobs."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from raftd.protocol.schema.levels import Since

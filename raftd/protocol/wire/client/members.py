@@ -1,7 +1,5 @@
 """Messages that read and change the members and the leader."""
 
-from __future__ import annotations
-
 from raftd.protocol.wire.client.base import BaseMessage, BaseRequest
 from raftd.raft.messages import Configuration
 

@@ -1,7 +1,5 @@
 """Messages that read schedules."""
 
-from __future__ import annotations
-
 from raftd.protocol.schema.operations import Plan
 from raftd.protocol.wire.client.base import BaseMessage, BaseRequest
 

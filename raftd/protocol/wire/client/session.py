@@ -1,7 +1,5 @@
 """The messages of a session: hellos, operations and pings."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from raftd.protocol.schema.levels import Since

@@ -1,7 +1,5 @@
 """Messages that report a node's status, and the progress of its scrub."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

@@ -5,8 +5,6 @@ surrogate. The failure must still be recorded. Names and keys are not repaired, 
 could become equal.
 """
 
-from __future__ import annotations
-
 import msgspec
 from msgspec import Raw
 

@@ -1,7 +1,5 @@
 """Messages that read tubes and their policies, groups, figures and errors."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """Messages that read and change users, and read the audit log."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Messages that list workers."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from raftd.protocol.schema.worker_ids import NO_WORKER, WorkerId

@@ -1,7 +1,5 @@
 """The audit log of user, membership and tube changes, and of removals of jobs in bulk."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

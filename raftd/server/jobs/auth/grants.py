@@ -1,7 +1,5 @@
 """Match tube names against a user's grants. A denial takes precedence over all other grants."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Iterable
 
 from raftd.protocol.schema.users import ALL_TUBES, Grant, Right

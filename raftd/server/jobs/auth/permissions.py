@@ -4,10 +4,8 @@ Permissions are checked when a command is applied, so a change affects all later
 log, on all nodes. Jobs are invisible to a session that has no permissions on their tube.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from raftd.protocol.schema import commands as c
 from raftd.protocol.schema import operations as o
@@ -23,7 +21,6 @@ Refusal = r.NotAuthorized | r.NotFound
 Check = Callable[[Queue, Any, Any], Refusal | None]
 #: A right, and the tube on which it is required.
 Need = tuple[Right, str]
-_Command = TypeVar("_Command")
 
 _PUT, _WORK, _RESERVED = Right.PUT, Right.WORK, JobState.RESERVED  # avoids slow enum lookups
 
@@ -155,15 +152,15 @@ def require_user(queue: Queue, session: AnySession, command: object) -> None:
     """Require only authentication, for commands that are session-local or do their own checks."""
 
 
-class Requirement(Generic[_Command]):
+class Requirement[Command]:
     """A check of the rights that `find` derives from a command alone."""
 
     __slots__ = ("find",)
 
-    def __init__(self, find: Callable[[_Command], Iterable[Need]]) -> None:
+    def __init__(self, find: Callable[[Command], Iterable[Need]]) -> None:
         self.find = find
 
-    def __call__(self, queue: Queue, session: AnySession, command: _Command) -> Refusal | None:
+    def __call__(self, queue: Queue, session: AnySession, command: Command) -> Refusal | None:
         return _require(queue, session, *self.find(command))
 
 

@@ -1,7 +1,5 @@
 """The quotas on the rate of a user's puts, in jobs and in bytes (docs/operating/users.md)."""
 
-from __future__ import annotations
-
 from raftd.server.jobs.auth.users import User
 
 #: Burst allowance of a quota, in seconds at the full rate.

@@ -4,8 +4,6 @@ Authentication is disabled until the first user is added. It cannot be disabled 
 administrator cannot be removed, and cannot lose their last usable credential by accident.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Collection
 from itertools import chain

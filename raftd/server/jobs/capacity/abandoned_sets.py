@@ -10,8 +10,6 @@ result for an hour. The missing results may belong to jobs in a long backlog, so
 still count in proportion to the backlog.
 """
 
-from __future__ import annotations
-
 from raftd.server.jobs.capacity import sizes
 from raftd.server.jobs.capacity.allowances import COUNTED_RESULT_SETS_SHARE, MIN_SHARE, share_of
 from raftd.server.jobs.containers.result_sets import ResultSet

@@ -4,8 +4,6 @@ They cover the job size, memory, disk space, the user's quota and the size limit
 such request must pass through `admit`. Otherwise, a client could use it to exceed a limit.
 """
 
-from __future__ import annotations
-
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.operations import Put
 from raftd.server.jobs.auth import quotas

@@ -4,8 +4,6 @@ An allowance is extra room beyond a limit. Producers cannot use it, so running t
 the jobs that they need in order to finish. The size limits of a tube have an allowance too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated
 

@@ -17,8 +17,6 @@ and they count toward it, so that producers are rejected before one in use is ev
 reduce their budget only while space is low, because no producer is rejected before that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Literal, NamedTuple
 

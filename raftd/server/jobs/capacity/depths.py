@@ -7,8 +7,6 @@ to the allowance. Earlier stages cannot use that room, so the deepest jobs can a
 they free space when they finish. All other jobs have depth 0.
 """
 
-from __future__ import annotations
-
 from raftd.server.jobs.capacity import sizes
 from raftd.server.jobs.capacity.request_costs import Cost
 from raftd.server.jobs.state import Queue

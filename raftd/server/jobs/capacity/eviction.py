@@ -6,8 +6,6 @@ chord needs (a result set) are useless unless complete, so they are evicted toge
 computes the budgets, and `upkeep.py` limits the evictions per log entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from heapq import heapify, heappop, heappush
 from typing import Any, cast

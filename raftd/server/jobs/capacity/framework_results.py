@@ -10,8 +10,6 @@ eviction leaves a *tombstone* record in the store. While that exists, new record
 are discarded.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from hashlib import blake2b
 from typing import cast

@@ -15,8 +15,6 @@ finish. The others give up their places when they cannot run. While a favored jo
 children at a time takes its place.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftd.server.jobs.capacity import depths

@@ -9,21 +9,17 @@ space used is at most their sum. `tube_bytes` is the memory of the tubes that ho
 framework results, which counts toward the budgets too.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from raftd.server.jobs.capacity import sizes
 from raftd.server.jobs.containers.sorted_pages import Ordered, SortedPages
-
-_Tube = TypeVar("_Tube")
 
 Kind = Literal["key", "result", "value", "set", "traceback", "error"]
 KINDS: tuple[Kind, ...] = ("key", "result", "value", "set", "traceback", "error")
 
 
-def count_in_tube(counts: dict[_Tube, int], tube: _Tube, change: int) -> int:
+def count_in_tube[Tube](counts: dict[Tube, int], tube: Tube, change: int) -> int:
     """Add `change` (1 or -1) to the item count `counts[tube]`. Return the change in memory use.
 
     A tube costs a fixed amount of memory while it has items. Return that amount when the count

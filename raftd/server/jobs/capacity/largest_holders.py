@@ -3,8 +3,6 @@
 A result set is the results that one parent job or Celery chord needs.
 """
 
-from __future__ import annotations
-
 from heapq import nlargest
 from operator import attrgetter
 

@@ -6,8 +6,6 @@ falls below 90%, or the limit changes. Meanwhile, the puts of producers are reje
 limited number of tubes can be created.
 """
 
-from __future__ import annotations
-
 from raftd.protocol.schema.commands import DiskLimit, DiskSpace, LowMemory, MemoryLimit
 from raftd.server.jobs.capacity import sizes
 from raftd.server.jobs.capacity.allowances import (

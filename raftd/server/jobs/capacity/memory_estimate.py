@@ -7,8 +7,6 @@ outcomes of removed jobs and the records of completed schedules have their own b
 count toward the limit.
 """
 
-from __future__ import annotations
-
 from raftd.server.jobs.capacity import abandoned_sets, sizes
 from raftd.server.jobs.capacity.allowances import COUNTED_RESULT_SETS_SHARE, Usage, share_of
 from raftd.server.jobs.state import Queue

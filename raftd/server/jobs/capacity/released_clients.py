@@ -6,8 +6,6 @@ removal wakes the readers, and a *link* with the id of the task's job. This is t
 the state machine that depends on the conventions of a framework.
 """
 
-from __future__ import annotations
-
 import re
 
 from raftd.protocol.schema.operations import NewJob, Put, StoreResultRecord, Unique

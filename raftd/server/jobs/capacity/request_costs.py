@@ -1,7 +1,5 @@
 """The space that a request would add, computed once for all limits and quotas."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from operator import attrgetter
 

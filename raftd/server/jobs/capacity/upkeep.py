@@ -6,8 +6,6 @@ bounded number of items, but always enough to offset what it has added. The lead
 entries for the rest.
 """
 
-from __future__ import annotations
-
 from raftd.server.jobs.capacity import (
     abandoned_sets,
     budgets,

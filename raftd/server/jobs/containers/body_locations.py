@@ -4,8 +4,6 @@ The transitions use only the length of a body. Its location is therefore not par
 state, and each node moves bodies between memory and disk on its own (`raftd/server/node/bodies`).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from raftd.common.limits import MIN_STORED_BODY_BYTES

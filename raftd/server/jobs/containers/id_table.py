@@ -8,11 +8,9 @@ buried or delayed job could thus keep 300 KB, which the memory limit does not co
 therefore replaced with a copy when most of it is unused, and removed when it becomes empty.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, MutableMapping
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any
 
 #: The capacity of a dict with 2¹⁴ slots, so that a full page wastes no memory.
 _PAGE_IDS = 10_922
@@ -24,10 +22,8 @@ _SLACK_BYTES = 512
 
 _NO_PAGE: dict[int, Any] = {}
 
-T = TypeVar("T")
 
-
-class IdTable(MutableMapping[int, T]):
+class IdTable[T](MutableMapping[int, T]):
     """A mapping of job ids to values, iterated page by page.
 
     Each page is in insertion order, which is id order for new jobs.

@@ -5,8 +5,6 @@ A key expires after an hour of log time, unless it is evicted earlier
 (`capacity/eviction.py`). A key that an application has chosen is *protected* from that at first.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Annotated, NamedTuple

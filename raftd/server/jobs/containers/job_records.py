@@ -6,8 +6,6 @@ cannot displace the history of a quiet one. A draft is part of its job instead: 
 memory limit, and is never evicted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Annotated, Literal
 

@@ -4,8 +4,6 @@ A failure cannot be rejected, so its error and traceback are *kept data*: the cl
 when it needs their space (`capacity/eviction.py`).
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from raftd.server.jobs.capacity import sizes

@@ -4,8 +4,6 @@ A job holds such a key from its put until some time after its end, whatever happ
 to the policy of its tube. The keys count toward the memory limit like jobs, and are never evicted.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from raftd.server.jobs.capacity import sizes

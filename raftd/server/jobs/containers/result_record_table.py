@@ -1,7 +1,5 @@
 """The index of the result records that the frameworks store (`capacity/framework_results.py`)."""
 
-from __future__ import annotations
-
 from raftd.common.limits import MIN_STORED_BODY_BYTES
 from raftd.server.jobs.capacity import sizes
 from raftd.server.jobs.capacity.kept_data import Kept

@@ -5,8 +5,6 @@ the result sets exceed their budget, a whole one is *dropped*. Its members are t
 readers at once, and later entries remove them.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """The replicated state of schedules (docs/applications/schedules.md)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from hashlib import sha256
 from operator import itemgetter

@@ -8,11 +8,9 @@ in `Queue.items`, removed with their jobs, and freed with the state. A new table
 2. Add a piece for its rows to `SideTablePiece` in `snapshot/format.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from raftd.protocol.schema.operations import Put
 from raftd.server.jobs.containers.id_table import IdTable
@@ -20,10 +18,8 @@ from raftd.server.jobs.containers.id_table import IdTable
 #: Maximum number of rows of a dict that one step frees.
 _FREED_PER_STEP = 64
 
-T = TypeVar("T")
 
-
-class SideTable(MutableMapping[int, T]):
+class SideTable[T](MutableMapping[int, T]):
     """A mapping of job ids to rows, which counts their memory."""
 
     #: The `get` method of the rows themselves, which saves a call. Unlike `Mapping.get`, its type
@@ -122,7 +118,7 @@ class SideTable(MutableMapping[int, T]):
             yield
 
 
-class OptionTable(SideTable[T]):
+class OptionTable[T](SideTable[T]):
     """A side table that stores options of a put. The put is charged for the rows of its jobs."""
 
     def __init__(self, tables: SideTables) -> None:

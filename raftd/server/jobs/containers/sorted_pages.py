@@ -7,13 +7,11 @@ binary search for the page and for the position in it, and move at most one page
 thousand pages hold up to half a million items.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, Sequence
 from heapq import merge
 from itertools import chain, islice
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 #: Moving half a page takes about 0.1 µs. Larger pages take longer; smaller ones lengthen the page
 #: list.
@@ -34,12 +32,7 @@ class Ordered(Protocol):
     def __le__(self, other: Any, /) -> bool: ...
 
 
-#: Types of the items, which must be distinct, and of their keys.
-T = TypeVar("T", bound=Ordered)
-K = TypeVar("K", bound=Ordered)
-
-
-class SortedPages(Generic[T]):
+class SortedPages[T: Ordered]:
     """Distinct items in ascending order.
 
     `add`, `remove`, `in` and `min` are O(log n) and take about a microsecond with a million items.
@@ -238,12 +231,12 @@ class SortedPages(Generic[T]):
                 return
 
 
-class KeysOfPages(Generic[K]):
+class KeysOfPages[K: Ordered]:
     """A read-only view of the keys of a collection's items. Keys must sort like their items."""
 
     __slots__ = ("_items", "_key")
 
-    def __init__(self, items: SortedPages[T], key: Callable[[T], K]) -> None:
+    def __init__[T: Ordered](self, items: SortedPages[T], key: Callable[[T], K]) -> None:
         self._items: SortedPages[Any] = items
         self._key: Callable[[Any], K] = key
 
@@ -269,7 +262,7 @@ class KeysOfPages(Generic[K]):
         return self._key(item) if item is not None else None
 
 
-class MergedPages(Generic[T]):
+class MergedPages[T: Ordered]:
     """A read-only view of the items of two collections, which have no item in common."""
 
     __slots__ = ("_parts",)

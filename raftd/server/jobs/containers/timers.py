@@ -1,7 +1,5 @@
 """State machine timers, sorted by log time. A canceled timer is removed immediately."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 from raftd.server.jobs.containers.sorted_pages import SortedPages

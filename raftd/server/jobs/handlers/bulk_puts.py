@@ -5,8 +5,6 @@ rejected or evict a job, the puts are applied one at a time instead, so a bulk p
 result (I51).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import groupby, repeat
 from operator import attrgetter

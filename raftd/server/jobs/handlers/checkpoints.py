@@ -1,7 +1,5 @@
 """The operations that add a checkpoint to a job (docs/reference/step-behavior.md)."""
 
-from __future__ import annotations
-
 from array import array
 from hashlib import blake2b
 

@@ -4,8 +4,6 @@ The job is buried in its own tube, because the worker of a dead letter tube coul
 either. Its worker has never seen it, so no attempt fails.
 """
 
-from __future__ import annotations
-
 from raftd.protocol.schema.commands import SetAside
 from raftd.server.jobs import placement, reservations
 from raftd.server.jobs.model.job import JobState

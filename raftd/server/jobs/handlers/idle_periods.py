@@ -10,8 +10,6 @@ start is not known in advance. A restore therefore moves these timers out of rea
 of any feature level can express, and one of the cluster's first entries sets them again.
 """
 
-from __future__ import annotations
-
 from typing import cast
 
 from raftd.server.jobs.containers.timers import Kind

@@ -4,8 +4,6 @@ Each handler looks up its job with a permission check, and returns the refusal i
 the touch of a job, see `time_to_run.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftd.common.limits import MAX_KICKED_JOBS

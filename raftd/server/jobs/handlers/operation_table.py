@@ -4,8 +4,6 @@ Client sessions send operations. Connections send commands, which use their sess
 and watch list. Most commands are translated to operations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ A parent is *open* while a client adds children, so that it cannot run between t
 client then closes it. Its timer makes it ready, expires it, or cancels its children one at a time.
 """
 
-from __future__ import annotations
-
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.users import Right
 from raftd.server.jobs import placement

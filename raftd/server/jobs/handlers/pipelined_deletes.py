@@ -5,8 +5,6 @@ request is still checked, recorded and answered separately, but the first comple
 following requests too, as a run (I75).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import groupby
 from operator import attrgetter

@@ -3,8 +3,6 @@
 A put is admitted before it adds any job, so it adds either all its jobs or none.
 """
 
-from __future__ import annotations
-
 from itertools import groupby
 from operator import attrgetter
 

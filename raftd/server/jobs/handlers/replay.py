@@ -4,8 +4,6 @@ Both run in bounded steps. Each step processes jobs in id order, starting after 
 previous step. Processed jobs are no longer selected, so repeating a step has no further effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftd.common.limits import MAX_REPLAY_JOBS, MAX_REPLAY_SCAN

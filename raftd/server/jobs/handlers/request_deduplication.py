@@ -4,8 +4,6 @@ Request ids increase, and each request is applied once. The reply is stored unti
 confirms it, so a retried request receives the same reply, over any connection.
 """
 
-from __future__ import annotations
-
 from typing import cast
 
 from raftd.protocol.schema import operations as o

@@ -3,8 +3,6 @@
 A record has a key, and is never reserved. `capacity/framework_results.py` stores and expires it.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from raftd.protocol.schema import operations as o

@@ -5,8 +5,6 @@ Log time is not wall time, so the leader evaluates schedules against its own clo
 stored, so each job is put once, regardless of leader changes.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from msgspec.structs import replace

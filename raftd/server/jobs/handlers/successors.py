@@ -1,7 +1,5 @@
 """Delete a reserved job and put its successors atomically (docs/reference/workflow-behavior.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

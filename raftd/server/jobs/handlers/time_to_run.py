@@ -8,8 +8,6 @@ A worker that stops its handlers itself asks for a *stop time* after the limit. 
 reserved during that time, so that its retry does not start beside the handler (I77).
 """
 
-from __future__ import annotations
-
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.users import Right
 from raftd.server.jobs.auth import permissions

@@ -1,7 +1,5 @@
 """Operations on tubes: pause, declarations, policies and expiration."""
 
-from __future__ import annotations
-
 from raftd.common.limits import MAX_SESSION_TUBES
 from raftd.protocol.schema import commands as c
 from raftd.protocol.schema import operations as o

@@ -1,7 +1,5 @@
 """Puts with a unique key: duplicates, and replacing and debouncing a job."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from raftd.protocol.schema import operations as o

@@ -4,8 +4,6 @@ Pinned results count as part of the queue, and errors are not kept data. For tod
 `raftd/server/jobs/capacity/upkeep.py`.
 """
 
-from __future__ import annotations
-
 from heapq import heapify, heappop, heappush
 from math import inf
 

@@ -4,8 +4,6 @@ The state machine does not know the memory limit. The leader measures the state,
 that report low memory and evict data. The tables of keys and results have fixed sizes.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 from raftd.common.limits import SMALL_RESULT_BYTES

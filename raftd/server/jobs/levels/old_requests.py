@@ -4,8 +4,6 @@ At level 9, a pinned result or result record needs space like a job, and can be 
 level 9, only producers are rejected, and only while memory or disk space is low.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec.structs import replace

@@ -5,8 +5,6 @@ All rules are true at the newest level. To follow today's behavior, read `queue.
 entries.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Annotated, get_args
 

@@ -9,8 +9,6 @@ other versions did not. Nodes can therefore differ in expired keys, which count 
 Until the sweep has ended, no unique key counts, so that all nodes admit the same puts.
 """
 
-from __future__ import annotations
-
 from raftd.protocol.schema.tube_purposes import RECORD_DELAY_S, RESULT_TUBE_PREFIX
 from raftd.server.jobs.capacity import (
     framework_results,

@@ -1,7 +1,5 @@
 """The data of a tube's groups. `workflows/groups.py` updates it."""
 
-from __future__ import annotations
-
 from heapq import nlargest
 from itertools import chain, islice
 

@@ -14,8 +14,6 @@ The operations that change a job's state are listed in `handlers/operation_table
                                      buried ──┘◀──────── bury ─────────┘
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import IntEnum
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The kinds of job events, and the interface of their listeners."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import StrEnum
 from typing import Protocol

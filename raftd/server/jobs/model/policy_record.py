@@ -1,7 +1,5 @@
 """The data that a tube policy or a unique key needs for a job."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from msgspec import Struct

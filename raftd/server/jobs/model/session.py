@@ -1,7 +1,5 @@
 """The sessions that reserve jobs, their waits, and the gateways that own connections."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

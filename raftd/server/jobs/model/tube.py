@@ -1,7 +1,5 @@
 """A tube: its queues of jobs, its waiting sessions and its counters."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ Callers state only the cause. `end_attempt` decides whether the attempt has fail
 job waits, and `retries.py` then applies the tube's policy.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import NamedTuple
 

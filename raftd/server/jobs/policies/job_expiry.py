@@ -1,7 +1,5 @@
 """The removal or dead-lettering of a job whose time to live has elapsed (`records.py`)."""
 
-from __future__ import annotations
-
 from raftd.protocol.schema.policy import NO_POLICY
 from raftd.server.jobs import placement, reservations
 from raftd.server.jobs.containers.timers import Kind

@@ -4,8 +4,6 @@ Each can cause the other: a full tube can dead-letter its oldest jobs, and a dea
 full dead letter tube drop its oldest jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import partial
 from itertools import takewhile

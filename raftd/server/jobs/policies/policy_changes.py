@@ -1,7 +1,5 @@
 """Changes of tube policies (docs/reference/job-behavior.md: Managing policies)."""
 
-from __future__ import annotations
-
 from operator import attrgetter
 
 from raftd.common.limits import MAX_POLICIES

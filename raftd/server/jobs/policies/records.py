@@ -3,8 +3,6 @@
 Most jobs need none of it, so it is a `PolicyRecord` in a side table instead of a part of `Job`.
 """
 
-from __future__ import annotations
-
 from raftd.protocol.schema.policy import NO_POLICY, DeadReason
 from raftd.server.jobs.containers.timers import Kind
 from raftd.server.jobs.model.job import Job, JobState

@@ -12,8 +12,6 @@ removed, but can be evicted.
 The result of a job with a lasting key counts toward the memory limit, and is never evicted.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from typing import Annotated, NamedTuple
 

@@ -1,7 +1,5 @@
 """The retry of a job after a failed attempt: its backoff, and the limit on its attempts."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from raftd.protocol.schema.policy import THOUSANDTHS, DeadReason, Policy, backoff_ms

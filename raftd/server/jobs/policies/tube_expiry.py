@@ -4,8 +4,6 @@ Renewing a lease only records the time, because one command can renew a thousand
 is rescheduled when it fires (`tube_operations.lease_timed_out`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from raftd.protocol.schema.policy import NO_POLICY

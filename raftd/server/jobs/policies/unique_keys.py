@@ -1,7 +1,5 @@
 """Unique keys: which job holds a key, and when the key is freed (docs/applications/jobs.md)."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from raftd.protocol.schema.operations import Unique

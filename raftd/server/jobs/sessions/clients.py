@@ -14,8 +14,6 @@ the longer *patience* that its client has requested, unless the node has seen th
                            └──────────────────── Attach ────────────────┘
 """
 
-from __future__ import annotations
-
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.commands import Attach, AttachAs
 from raftd.server.jobs.auth import permissions

@@ -3,8 +3,6 @@
 A session has a current tube and a watch list. A blocked reserve is queued on every watched tube.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from raftd.common.limits import MAX_WATCHED_TUBES

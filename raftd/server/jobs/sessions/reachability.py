@@ -6,8 +6,6 @@ none: `reservations.dispatch` skips these waiters, and they wait again if the no
 its gateway is closed.
 """
 
-from __future__ import annotations
-
 from raftd.protocol.schema.commands import Reachability
 from raftd.server.jobs import reservations
 from raftd.server.jobs.model.session import NO_NODE, ConnectionSession, UnreachableGateway, Wait

@@ -10,8 +10,6 @@ affect what happens to the next, and this module lists those cases. A new featur
 effect needs a case here, and its jobs in `tests/packages/server/jobs/test_runs.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import islice, takewhile
 

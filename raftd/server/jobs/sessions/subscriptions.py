@@ -5,8 +5,6 @@ its client will still accept. Each delivery uses one, and `flow` adds more. A su
 blocked reserve is a `Wait`, and has the id of the request that created it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from raftd.common.limits import MAX_CREDIT, MAX_DELIVERED_BYTES, MAX_WAITING_RESERVES

@@ -4,8 +4,6 @@ A wait is among the `waiters` of its tubes only while its client can receive a j
 *suspended* while the connection is lost, so that no job is reserved for an absent worker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 

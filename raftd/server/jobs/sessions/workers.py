@@ -4,8 +4,6 @@ The worker's handlers may still be running, so its jobs are requeued as after a 
 each job that has started incurs a failed attempt.
 """
 
-from __future__ import annotations
-
 from raftd.protocol.schema import operations as o
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.worker_ids import WorkerId, format_worker_id

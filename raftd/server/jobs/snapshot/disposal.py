@@ -1,18 +1,13 @@
 """Incremental teardown of the state. Freeing all objects at once would stall the node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, MutableMapping
-from typing import Any, TypeVar
+from typing import Any
 
 from raftd.server.jobs.model.group_data import TubeGroups
 from raftd.server.jobs.state import Queue
 
 #: Maximum number of objects that one step frees.
 _FREED_PER_STEP = 64
-
-_Key = TypeVar("_Key")
-_Value = TypeVar("_Value")
 
 
 def clear_in_steps(queue: Queue) -> Iterator[None]:
@@ -88,7 +83,7 @@ def _clear_groups(groups: TubeGroups) -> Iterator[None]:
     yield from groups.ready.clear_in_steps()
 
 
-def _pop_in_steps(table: MutableMapping[_Key, _Value]) -> Iterator[list[_Value]]:
+def _pop_in_steps[Key, Value](table: MutableMapping[Key, Value]) -> Iterator[list[Value]]:
     """Remove all items, yielding the removed values in batches."""
     while table:
         yield [table.popitem()[1] for _ in range(min(_FREED_PER_STEP, len(table)))]

@@ -4,8 +4,6 @@ Counts (jobs by state, sessions using a tube) and timers are not stored, but der
 objects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import reduce
 from operator import or_

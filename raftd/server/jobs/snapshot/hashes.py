@@ -5,8 +5,6 @@ restarts, the locations of their bodies and the order of their tables. A change 
 therefore needs a feature level.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from hashlib import blake2b
 from typing import Any

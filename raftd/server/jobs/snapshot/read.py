@@ -4,8 +4,6 @@ The pieces must arrive in the order in which `write.py` yields them. They contai
 or indexes, so the loader derives these from the objects that it creates.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable
 from operator import attrgetter

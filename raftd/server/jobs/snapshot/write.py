@@ -4,12 +4,10 @@ Every node that supports the cluster's feature level can load the snapshot: newe
 omitted, and newer piece types are written only if their state exists.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby, islice
 from operator import attrgetter, itemgetter
-from typing import Any, TypeVar, cast, get_args
+from typing import Any, cast, get_args
 from zlib import crc32
 
 import msgspec
@@ -25,7 +23,6 @@ from raftd.server.jobs.snapshot import format as p
 from raftd.server.jobs.state import Clients, Policies, Queue
 from raftd.server.jobs.workflows.tables import Workflows
 
-_T = TypeVar("_T")
 _ITEM_BYTES = 64  # per-item overhead
 #: Number of fields of a `FinishedJob` without `Rules.has_kept_data`, and without `keeps_results`.
 _OLD_RESULT_FIELDS, _OWNED_RESULT_FIELDS = 5, 7
@@ -151,18 +148,18 @@ def _dump(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Pi
     yield p.EndPiece()
 
 
-def _batches(items: Iterable[_T], max_items: int) -> Iterator[list[_T]]:
+def _batches[T](items: Iterable[T], max_items: int) -> Iterator[list[T]]:
     """Yield `items` in lists of up to `max_items`, one for each piece."""
     iterator = iter(items)
     while batch := list(islice(iterator, max_items)):
         yield batch
 
 
-def _sized_batches(
-    items: Iterable[_T], size_of: Callable[[_T], int], piece_bytes: int
-) -> Iterator[list[_T]]:
+def _sized_batches[T](
+    items: Iterable[T], size_of: Callable[[T], int], piece_bytes: int
+) -> Iterator[list[T]]:
     """Yield `items` in lists of about `piece_bytes`, one for each piece."""
-    batch: list[_T] = []
+    batch: list[T] = []
     size_bytes = 0
     for item in items:
         size = size_of(item) + _ITEM_BYTES

@@ -1,7 +1,5 @@
 """The attempts of a job: their start, time limit and failure, and stop notices to their worker."""
 
-from __future__ import annotations
-
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.policy import NO_POLICY
 from raftd.server.jobs.containers.timers import Kind

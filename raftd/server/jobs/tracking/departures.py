@@ -7,8 +7,6 @@ A client that waits for a job learns its outcome from `Endings`, even if the job
 request arrived, or while the client moved to another node.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from enum import StrEnum

@@ -6,8 +6,6 @@ reaches the children that are put meanwhile. The jobs that the request names com
 interrupted erasure can find them, and their descendants, again.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Container, Iterator
 from heapq import merge

@@ -4,8 +4,6 @@ An error with a Python traceback is identified by its class and by the statement
 Other errors are identified by their first line. Numbers and ids are ignored in both cases.
 """
 
-from __future__ import annotations
-
 import re
 from hashlib import blake2b
 from itertools import takewhile

@@ -3,8 +3,6 @@
 `containers/job_records.py` stores the records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from typing import NamedTuple

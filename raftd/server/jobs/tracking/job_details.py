@@ -1,7 +1,5 @@
 """Headers, traits, time limits, failures, link keys, progress and cancellations, by job id."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Struct

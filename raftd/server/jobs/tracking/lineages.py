@@ -6,8 +6,6 @@ job's, because they outlast it. One `bytes` object is smaller than any structure
 searched for a digest without being decoded.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from functools import lru_cache

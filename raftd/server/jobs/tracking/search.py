@@ -4,8 +4,6 @@ Each page scans the next jobs in id order, or the next records of a tube's histo
 matches during the whole search is therefore found exactly once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from contextlib import suppress
 from functools import cache

@@ -10,8 +10,6 @@ which jobs are blocked. Callers skip these functions if the tube has no groups. 
 each group is indexed for dispatching, so a long group does not slow down the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import islice

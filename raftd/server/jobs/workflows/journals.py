@@ -4,8 +4,6 @@ A checkpoint is a named value that is written once, and ends with its job (I73).
 not interpret the values. `raftd/protocol/schema/checkpoint_names.py` has their meaning for workers.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A mailbox is the checkpoint `mailbox:NAME`, and its values are `signal:NAME`, `s
 so on without a gap. In a successor, the value of the mark is the id of the first job of the chain.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from itertools import count

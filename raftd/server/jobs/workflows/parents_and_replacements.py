@@ -10,8 +10,6 @@ which removes it if it stays open for too long. Later, the timer makes the paren
 the next child of a cancelled parent (`handlers/parent_closing.py`).
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 

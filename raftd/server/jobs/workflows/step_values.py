@@ -3,8 +3,6 @@
 The checkpoint `keep:NAME` marks a step whose last value stays with the job's result.
 """
 
-from __future__ import annotations
-
 from raftd.protocol.schema import checkpoint_names as names
 from raftd.protocol.schema.checkpoint_names import KEEP, STEP
 from raftd.server.jobs.policies.retained_results import KeptSteps

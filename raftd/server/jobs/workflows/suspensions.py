@@ -3,8 +3,6 @@
 A needless wake-up is harmless, because the worker suspends the job again. None may be lost (I74).
 """
 
-from __future__ import annotations
-
 from raftd.protocol.schema import checkpoint_names as names
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.operations import Wakeup

@@ -1,7 +1,5 @@
 """The tables that record each job's group, parent and children, and its waiting replacement."""
 
-from __future__ import annotations
-
 from array import array
 
 from msgspec import Struct

@@ -14,8 +14,6 @@ If a job is postponed because its successors do not fit, its whole tube *gives w
 workers prefer their other tubes. Otherwise, the jobs that would make room might never run (I53).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from math import inf
 from typing import Literal

@@ -5,8 +5,6 @@ All users share the resulting ranking. The listed tubes are examined again with 
 permissions.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Container, Generator, Iterator, Mapping
@@ -149,9 +147,7 @@ class Attention:
             self._ranks = None
         run_in_slices(self._clock, self._scan(on_first_result))
 
-    def _scan(
-        self, on_first_result: Callable[[], None] | None = None
-    ) -> Generator[None, None, None]:
+    def _scan(self, on_first_result: Callable[[], None] | None = None) -> Generator[None]:
         self._is_scanning = True
         ranks, spent_s = [], 0.0
         try:

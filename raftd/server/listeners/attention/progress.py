@@ -6,8 +6,6 @@ instead of rates, so a symptom lasts as long as its cause. The times come from t
 and from the observations, which survive a restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cached_property
 from itertools import islice

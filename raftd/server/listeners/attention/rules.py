@@ -5,8 +5,6 @@ sentence for operators. The rules about jobs that do not finish are in `progress
 metrics use them too.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from functools import cached_property

@@ -8,8 +8,6 @@ The replicated state shows whether a worker is silent, but not since when. Each 
 time itself, and begins again after a restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The kinds of symptoms, their harm to jobs, and the formatting of their sentences."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Literal
 

@@ -4,8 +4,6 @@ This module converts credentials to `Login` objects, which the state machine ver
 (`jobs/auth/users.py`).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Delays after failed logins, which limit the rate at which clients can guess credentials."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from raftd.common.clock import Clock

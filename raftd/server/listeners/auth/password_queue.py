@@ -1,7 +1,5 @@
 """The queue of passwords that are waiting to be hashed."""
 
-from __future__ import annotations
-
 import hmac
 import secrets
 from collections import OrderedDict, deque

@@ -3,8 +3,6 @@
 The permissions for commands are checked when the commands are applied (`jobs/auth/users.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from typing import NamedTuple
 

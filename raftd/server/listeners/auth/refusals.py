@@ -5,8 +5,6 @@ names only the tubes that the client has named itself or may read. It also count
 the list of what needs attention.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import starmap
 

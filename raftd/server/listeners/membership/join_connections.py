@@ -1,7 +1,5 @@
 """The I/O of automatic membership: DNS lookups, and one connection for each join request."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 
@@ -148,7 +146,7 @@ class Requester:
             except DNSLookupError:
                 is_missing = await wait_for(self.look_up, address.host) is Lookup.MISSING
                 return None if is_missing else Declined(f"cannot resolve {address.host}")
-            except (ConnectingCancelledError, TimeoutError):
+            except ConnectingCancelledError, TimeoutError:
                 return Declined("the connection timed out")
             protocol.transport.write(encode_join(request))
             reasons.append(await protocol.closed)

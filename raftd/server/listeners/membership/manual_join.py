@@ -6,12 +6,10 @@ node is restarted with the same options, it only checks that the cluster is the 
 skipped if the member is unreachable, because the node's own log contains the membership.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import time
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -35,8 +33,6 @@ from raftd.raft.messages import Configuration
 from raftd.server.config import Config, NodeAddress, TlsMode
 from raftd.server.storage.filesystem import RealFileSystem
 from raftd.server.storage.vote import Identity, VoteFile
-
-_T = TypeVar("_T")
 
 _TIMEOUT_S = 15.0
 _CHECK_TIMEOUT_S = 2.0
@@ -174,7 +170,7 @@ def _check_port(host: str, port: int) -> None:
         ) from None
 
 
-def _request(connection: AdminConnection, request: Request, reply_type: type[_T]) -> _T:
+def _request[T](connection: AdminConnection, request: Request, reply_type: type[T]) -> T:
     until_s = time.monotonic() + _TIMEOUT_S
     while isinstance(reply := connection.send_request(request).reply, Failed):
         if reply.outcome not in _TEMPORARY or time.monotonic() >= until_s:

@@ -1,7 +1,5 @@
 """The periodic work of a member in a cluster that assigns node ids."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from twisted.application.service import MultiService

@@ -1,7 +1,5 @@
 """The service that runs while a node has no id."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from random import SystemRandom
 

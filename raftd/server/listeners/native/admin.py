@@ -1,7 +1,5 @@
 """Administrative requests of the client protocol: membership, leadership, backups and scrubs."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The lookup of a job's checkpoints and step values, for the client protocol and HTTP."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """Lookups in the history of tubes and among lasting keys, for the client protocol and HTTP."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import cast
 

@@ -5,8 +5,6 @@ need a password hash or a read from the leader, so the connection reads nothing 
 has replied with its own hello, or has refused the client.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable
 from typing import Any

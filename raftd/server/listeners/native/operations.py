@@ -1,7 +1,5 @@
 """Checks and adjustments that the client listener applies before it submits an operation."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 from msgspec.structs import replace

@@ -5,8 +5,6 @@ requests, and ends with the connection. `_client` carries operations. It is atta
 session, which outlives the connection, so that a client can resend its requests through any node.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, cast, get_args
 

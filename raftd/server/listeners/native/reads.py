@@ -4,8 +4,6 @@ A read does not pass through the log. It runs on this node once the node has app
 acknowledged changes, so it must check the client's permissions itself. `READS` lists the handlers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable
 from heapq import merge, nsmallest
 from itertools import islice

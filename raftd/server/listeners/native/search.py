@@ -1,7 +1,5 @@
 """Read one page of a search for jobs, for the client protocol and HTTP."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from raftd.common.limits import MAX_FOUND_JOBS, MAX_SEARCHED_BYTES

@@ -4,8 +4,6 @@ A worker is a session that holds jobs or waits for them. A user sees only the tu
 read and the jobs in these tubes, and does not see a worker that has no such tube.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator
 from itertools import islice

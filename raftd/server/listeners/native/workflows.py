@@ -1,7 +1,5 @@
 """Descriptions of groups and parent jobs, for the client protocol and HTTP."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Container
 

@@ -1,7 +1,5 @@
 """Outgoing peer connections, and reporting of unreachable members."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from functools import cache, partial
 

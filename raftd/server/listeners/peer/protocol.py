@@ -3,8 +3,6 @@
 Each side first sends a hello. Messages follow once both hellos have been accepted.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable
 from enum import Enum

@@ -1,7 +1,5 @@
 """The memory that this process may use, and its division between the queue and the buffers."""
 
-from __future__ import annotations
-
 import resource
 import threading
 from contextlib import suppress

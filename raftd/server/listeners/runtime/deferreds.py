@@ -4,18 +4,14 @@ The node reports results through callbacks, and writes long computations as gene
 wherever they can pause. This module lets a coroutine await both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from twisted.internet.defer import Deferred
 
 from raftd.common.clock import Clock
 from raftd.raft.messages import Snapshot
 from raftd.server.node.node import Node
-
-_T = TypeVar("_T")
 
 
 def wait_for(start: Callable[..., object], *args: object) -> Deferred[Any]:
@@ -37,26 +33,26 @@ def back_up(node: Node) -> Deferred[tuple[Snapshot | None, str]]:
     return done
 
 
-def run_in_slices(clock: Clock, slices: Generator[None, None, _T]) -> Deferred[_T]:
+def run_in_slices[T](clock: Clock, slices: Generator[None, None, T]) -> Deferred[T]:
     """Advance a generator now, and then once in each reactor iteration.
 
     Return a Deferred that fires with the generator's return value or its exception.
     """
-    done: Deferred[_T] = Deferred()
+    done: Deferred[T] = Deferred()
     _run_next(clock, slices, done)
     return done
 
 
-def run_at_once(slices: Generator[None, None, _T]) -> _T:
+def run_at_once[T](slices: Generator[None, None, T]) -> T:
     """Advance a generator to its end, and return its return value."""
     try:
         while True:
             next(slices)
     except StopIteration as end:
-        return cast(_T, end.value)
+        return cast(T, end.value)
 
 
-def _run_next(clock: Clock, slices: Generator[None, None, _T], done: Deferred[_T]) -> None:
+def _run_next[T](clock: Clock, slices: Generator[None, None, T], done: Deferred[T]) -> None:
     try:
         next(slices)
     except StopIteration as end:

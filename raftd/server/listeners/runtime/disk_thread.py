@@ -1,7 +1,5 @@
 """A thread for disk I/O. Small writes to a fast disk run in the reactor thread instead."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from queue import SimpleQueue
 from threading import Thread

@@ -32,8 +32,6 @@ break such cycles itself:
 The child process that writes a snapshot disables the collector altogether (`snapshot_fork.py`).
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 

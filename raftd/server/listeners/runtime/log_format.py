@@ -8,8 +8,6 @@ the message. Events that are also sent on `/events` include the same fields, plu
 `event`.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable

@@ -8,8 +8,6 @@ Twisted logs in its signal handlers, which can interrupt another call of the obs
 must therefore not hold a lock. `SimpleQueue.put` is reentrant.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import threading

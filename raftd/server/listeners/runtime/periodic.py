@@ -1,7 +1,5 @@
 """Periodic calls as Twisted services."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from twisted.application.internet import TimerService

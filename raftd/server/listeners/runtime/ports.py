@@ -1,7 +1,5 @@
 """Listening ports that do bounded work in each reactor iteration."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from twisted.application import service

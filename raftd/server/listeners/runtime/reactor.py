@@ -9,8 +9,6 @@ served for a limited time in each iteration. The next poll reports the remaining
 they are then served first. Those of TLS handshakes are served last, except for the oldest.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import deque
 from collections.abc import Callable

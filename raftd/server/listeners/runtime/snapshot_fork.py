@@ -6,8 +6,6 @@ none of the frameworks of macOS, which can crash after a fork. When the parent e
 the child. On other systems, the child exits when it next reports progress.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import resource

@@ -4,8 +4,6 @@ The functions accept any transport: TCP or a Unix socket, with or without TLS, o
 a transport lacks a buffer or a socket option, they do nothing or report zero.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import select

@@ -1,7 +1,5 @@
 """TLS for outgoing connections to other nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -8,8 +8,6 @@ The newest connection is served first. If more clients arrive than the node can 
 are about to give up, and all work for them would be wasted.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Protocol
 

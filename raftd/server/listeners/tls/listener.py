@@ -3,8 +3,6 @@
 A connection is passed to its listener's protocol only after the handshake.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from twisted.internet import interfaces

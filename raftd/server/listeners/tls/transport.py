@@ -4,8 +4,6 @@ It uses `ssl.SSLObject`, which needs much less CPU time per record than Twisted'
 pyOpenSSL.
 """
 
-from __future__ import annotations
-
 import re
 import ssl
 from collections.abc import Callable, Iterable
@@ -159,10 +157,10 @@ class SecureTransport(ProtocolWrapper):
             raise
         if encoded := self._tls.getpeercert(binary_form=True):
             try:
-                certificate = parse_remote(ssl.DER_cert_to_PEM_cert(encoded))
+                certificate = parse_remote(encoded)
                 chain = self._context.identify_chain(self._tls, certificate)
                 self.verify_error = self._context.admit(self, certificate, chain)
-            except (ValueError, x509.InvalidVersion):  # OpenSSL is more tolerant
+            except ValueError, x509.InvalidVersion:  # OpenSSL is more tolerant
                 self.verify_error = "the certificate is malformed"
             if self.verify_error:
                 self._outgoing.read()  # do not confirm the handshake

@@ -4,8 +4,6 @@ A node without data must never vote under an id that was used before, so the lea
 slot's previous member, and adds the newcomer under a new id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftd.common.addresses import SLOTS

@@ -1,7 +1,5 @@
 """The slots of a cluster, and the join requests between them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from enum import Enum, auto
 from functools import partial

@@ -1,7 +1,5 @@
 """A node without data, which waits until it can join a cluster or bootstrap a new one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from random import Random

@@ -3,8 +3,6 @@
 A stopped or partitioned machine keeps its DNS name. A pod that was scaled down does not.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Load a job's body from this node's disk or, if that copy is damaged, from another node."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 

@@ -6,8 +6,6 @@ does its file: the damage may be a disk that recovers, or a file that an operato
 rounds try again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial

@@ -6,8 +6,6 @@ A file is rewritten by loading its bodies into memory, from where `writer.py` wr
 bodies. The next snapshot then no longer needs the file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
 
@@ -81,7 +79,7 @@ class FileRewriter:
 
     def load_file(
         self, machine: StateMachine, number: int
-    ) -> Generator[Callable[..., None], bytes | None, None]:
+    ) -> Generator[Callable[..., None], bytes | None]:
         """Move the bodies of a closed file into memory, up to the first that is damaged."""
         loaded: dict[int, bytes] = {}  # by offset, so that copies of a job keep sharing their body
         for job, body in find_stored_jobs(machine, number):

@@ -4,13 +4,11 @@ A job without an intact copy is withheld from its worker, and set aside through 
 receives the job without its body.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import force_setattr
 
@@ -23,7 +21,6 @@ from raftd.server.node.bodies.fetch_from_peer import BodyCopies
 from raftd.server.node.gateway.ordered_channel import CommandQueue
 from raftd.server.node.state import NodeState
 
-_Reply = TypeVar("_Reply")
 _JOB_LISTS = (r.Jobs, JobsFound)
 
 
@@ -57,7 +54,9 @@ class HeldReplies:
         self._gateway = node.gateway
         self._copies = copies
 
-    def deliver(self, channel: CommandQueue, reply: _Reply, send: Callable[[_Reply], None]) -> None:
+    def deliver[Reply](
+        self, channel: CommandQueue, reply: Reply, send: Callable[[Reply], None]
+    ) -> None:
         """Insert the missing bodies into `reply`, and pass it to `send` after all earlier replies.
 
         If a body has no intact copy, a `JobInfo` is marked, and a `Job` keeps its `StoredBody`.

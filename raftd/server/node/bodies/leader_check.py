@@ -5,8 +5,6 @@ last intact copy of a job. It therefore asks the leader to scrub first. The lead
 damage, also with this follower's copies, and replies when that repair is durable.
 """
 
-from __future__ import annotations
-
 from raftd.protocol.wire.peer import FileCheckReply, FileCheckRequest
 from raftd.server.node.bodies.scrub import Scrub
 from raftd.server.node.state import NodeState

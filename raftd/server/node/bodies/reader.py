@@ -1,7 +1,5 @@
 """Read bodies from this node's files, with read-ahead."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

@@ -6,8 +6,6 @@ snapshots (`snapshots/damaged_files.py`). The vote file is rewritten at once. A 
 slow; one that an operator starts reads as fast as the disk can.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple

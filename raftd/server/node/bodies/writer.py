@@ -7,11 +7,9 @@ One task runs at a time. It is a generator that yields each disk operation and r
 and the node keeps applying entries in between.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from zlib import crc32
 
 from raftd.server.jobs.machine import StateMachine
@@ -21,9 +19,8 @@ from raftd.server.node.bodies.reader import BodyReader
 from raftd.server.node.state import NodeState
 from raftd.server.storage.bodies import BodyFile
 
-_T = TypeVar("_T")
 #: A task with a result. Each operation that it yields is called with a callback for its result.
-_Task = Generator[Callable[[Callable[[Any], None]], None], Any, _T]
+type _Task[T] = Generator[Callable[[Callable[[Any], None]], None], Any, T]
 
 #: Maximum number of jobs and approximate size in bytes of one write. They bound a step of a task.
 #: With smaller writes, bodies leave the memory more slowly than a node replays its log.

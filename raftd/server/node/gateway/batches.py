@@ -12,8 +12,6 @@ that a link or a disk is slow, and it therefore grows with the size of the batch
 This module does no I/O and reads no clock: the caller passes the time and sends the batches.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable
 from itertools import islice

@@ -1,7 +1,5 @@
 """The jobs that a connection has delivered, for `commands.CloseSession.delivered_token`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import accumulate
 

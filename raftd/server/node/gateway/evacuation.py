@@ -5,8 +5,6 @@ continue on another node, with one handshake and without a search. Connections t
 node's status stay open.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from raftd.protocol.schema.commands import Detach

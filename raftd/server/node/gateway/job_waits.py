@@ -5,8 +5,6 @@ not ended, this node checks it again after each of its events. A client that los
 repeats the wait on another node, which finds the outcome in `jobs/tracking/departures.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass
 from functools import partial

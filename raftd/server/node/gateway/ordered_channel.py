@@ -1,12 +1,10 @@
 """Sessions, which connect clients to the gateway and preserve the order of commands and replies."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from enum import Enum, auto
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -53,7 +51,6 @@ from raftd.server.node.gateway.deliveries import Deliveries
 #: Called with a reply or the result of a read, and the log index it belongs to.
 Done = Callable[[object, int], None]
 
-_Reserve = TypeVar("_Reserve", Reserve, operations.Reserve)
 
 _NO_JOB = 0  # no job has this id, so a command for it has no effect
 #: Memory overhead per command, excluding the job body.
@@ -108,7 +105,7 @@ def size_of(command: Command) -> int:
     return max(_COMMAND_BYTES + _JOB_REFERENCE_BYTES * jobs, len(encode_payload(operation)))
 
 
-def to_repeated(reserve: _Reserve) -> _Reserve:
+def to_repeated[Request: (Reserve, operations.Reserve)](reserve: Request) -> Request:
     """Return a reserve for a second attempt. It waits only if it has no timeout to exceed."""
     return replace(reserve, timeout_ms=0) if reserve.timeout_ms else reserve
 

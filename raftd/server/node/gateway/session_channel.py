@@ -4,8 +4,6 @@ Several requests can be in progress, and their replies can arrive in any order. 
 of the replicated state (`jobs/sessions/clients.py`) and outlives the connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec.structs import replace

@@ -5,8 +5,6 @@ connection at the client's limit, or earlier if the client's host does not respo
 `jobs/sessions/clients.py` applies the rest of the rule.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from raftd.common.limits import (

@@ -3,8 +3,6 @@
 All times are wall time, in milliseconds since 1970.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from functools import cache

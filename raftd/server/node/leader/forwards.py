@@ -12,8 +12,6 @@ A gateway resends batches that are merely slow, too. The leader drops such copie
 the cluster slower still: its own entries are lost only with its term, and gateways then resend.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 
@@ -122,7 +120,7 @@ class ForwardProposals:
             try:
                 self._append_once(sender, forward.payload)
                 return
-            except (NotLeader, Overloaded):
+            except NotLeader, Overloaded:
                 self._refused_attempts[sender] = attempt
         self._refuse(sender, ForwardRefused(*attempt))
 

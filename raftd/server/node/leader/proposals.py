@@ -4,8 +4,6 @@ They change the cluster settings, close inactive gateways, report low disk space
 raise the feature level and record data directory ids. See also `schedules.py` and `timers.py`.
 """
 
-from __future__ import annotations
-
 from raftd.common.errors import Overloaded
 from raftd.common.limits import MIN_FREE_DISK_BYTES, TICK_MS
 from raftd.protocol.schema.commands import (

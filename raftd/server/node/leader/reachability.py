@@ -4,8 +4,6 @@ A job that is assigned to a waiter of a failed node costs an attempt, so the lea
 early. A false report only delays the jobs of that node's waiters until the next report.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftd.protocol.schema.commands import Reachability, encode_payload

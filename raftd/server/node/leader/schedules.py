@@ -4,8 +4,6 @@ When a schedule is due, the leader proposes a `Tick` entry, which puts the job a
 the next occurrence. The state machine therefore needs neither a clock nor time zone data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import chain, islice, takewhile
 from typing import NamedTuple
@@ -131,7 +129,7 @@ class ScheduleProposals:
         """Propose the result of `make_tick`, if any. Return False if the leader is overloaded."""
         try:
             tick = make_tick(schedule, self._clocks.wall_ms)
-        except (KeyError, OSError, ValueError, OverflowError):
+        except KeyError, OSError, ValueError, OverflowError:
             # Keep the schedule, because another node may support its time zone.
             self._plan_retry(schedule)
             return True

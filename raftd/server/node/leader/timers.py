@@ -3,8 +3,6 @@
 Log time advances only with new entries, so the leader appends an empty entry when a timer is due.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftd.common.clock import Clock, DelayedCall

@@ -1,7 +1,5 @@
 """Decide whether a node has caught up with the leader after a start or an absence."""
 
-from __future__ import annotations
-
 from raftd.raft.core import Raft
 
 #: Limits on the lag of a node that has caught up, in entries and in milliseconds.

@@ -1,7 +1,5 @@
 """The erasures that a node has yet to apply to the errors in its observations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The counts and durations of a tube's jobs in a period of time."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from itertools import accumulate, pairwise
 

@@ -4,8 +4,6 @@ They are stored separately from the tubes, because a tube is removed whenever it
 unused. Their totals since startup serve the metrics.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterable, Iterator

@@ -5,8 +5,6 @@ nodes and after a restart. The buffer is bounded; `first_complete_entry` is the 
 events are all available.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple

@@ -4,13 +4,10 @@ Every node applies every job event, so each node observes the whole cluster. `jo
 `jobs_completed` run for each job, and therefore do as little as possible.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from itertools import islice
-from typing import TypeVar
 
 from raftd.common.limits import MAX_FAILED_ATTEMPT_LENGTH
 from raftd.protocol.schema.operations import AttemptReport
@@ -57,7 +54,6 @@ _MAX_NAMES = 5_000
 _SHORT_MS = 2_000
 _BUCKETS = [bisect_left(BOUNDS_MS, time_ms) for time_ms in range(_SHORT_MS)]
 
-_Record = TypeVar("_Record")
 #: A subscription that uses all its concurrency: its `Wait.unfinished`, and the tokens of its last
 #: job in progress and of the next prefetched jobs.
 _Line = tuple[dict[int, bool], list[int]]
@@ -307,7 +303,7 @@ class JobObserver(MeasurementListener):
         ended.lineage = lineages.of_job(self._machine, job) if ended.error else b""
         self._append(changes.ended, ended)
 
-    def _append(self, jobs: list[_Record], job: _Record) -> None:
+    def _append[Record](self, jobs: list[Record], job: Record) -> None:
         jobs.append(job)
         del jobs[: -self.max_ended_jobs]
 

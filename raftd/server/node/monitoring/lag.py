@@ -9,8 +9,6 @@ A lagging node disconnects its clients (`gateway/evacuation.py`), is not ready, 
 in its status.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple
 

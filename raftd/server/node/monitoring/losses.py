@@ -1,7 +1,5 @@
 """The jobs that were lost recently, because they expired, were evicted or were refused."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 #: The maximum number of tubes (under 1 MB). The tube whose last loss is the oldest is removed.

@@ -1,7 +1,5 @@
 """The reply to a client's request for the members and the leader."""
 
-from __future__ import annotations
-
 from raftd.protocol.wire.client import Members
 from raftd.server.node.node import Node
 

@@ -4,8 +4,6 @@ They are available without a monitoring system, and use a bounded amount of memo
 counted in samples: a sample's number is its log time divided by `SAMPLE_INTERVAL_S`.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Generator, Iterator
 from itertools import takewhile
@@ -166,7 +164,7 @@ class Observations:
 
     # -- sampling -----------------------------------------------------------------------------
 
-    def sample(self) -> Generator[None, None, None]:
+    def sample(self) -> Generator[None]:
         """Take a sample incrementally.
 
         Start this every `SAMPLE_INTERVAL_S`, after the previous sample is complete. The results are
@@ -283,7 +281,7 @@ class Observations:
         self._tube_bytes -= oldest.size_bytes
         return True
 
-    def forget_removed_jobs(self) -> Generator[None, None, None]:
+    def forget_removed_jobs(self) -> Generator[None]:
         """Remove the errors of the jobs that have left the queue, incrementally.
 
         No sample may be in progress.
@@ -486,7 +484,7 @@ class Observations:
                 if index < len(points):
                     samples = min(end + 1, begin + step) - max(start, begin)
                     seconds[index] += samples * SAMPLE_INTERVAL_S
-        steps = list(map(SeriesPoint.to_figures, points, seconds))
+        steps = list(map(SeriesPoint.to_figures, points, seconds, strict=False))
         series: dict[str, list[float | None]] = {
             name: [round(getattr(f, name) / f.seconds, 6) if f.seconds else None for f in steps]
             for name in _TUBE_RATES

@@ -3,8 +3,6 @@
 Neither Raft nor the state machine can log, so the node polls their states for these changes.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from raftd.common.limits import TICK_MS

@@ -6,8 +6,6 @@ value, `Overload`, which the gateway, the log, rejections, the status, metrics a
 use.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from raftd.protocol.schema.replies import OutOfMemory, Resource

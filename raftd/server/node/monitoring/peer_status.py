@@ -3,8 +3,6 @@
 Status is requested only while a client displays it, to avoid constant traffic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Decide whether a node is ready for clients, as `/readyz` reports."""
 
-from __future__ import annotations
-
 from raftd.protocol.schema.levels import MIN_LEVEL
 from raftd.server.node.node import Node
 from raftd.server.node.peers.comparison.rebuild import DIVERGED

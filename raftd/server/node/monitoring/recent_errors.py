@@ -1,7 +1,5 @@
 """The recent failures of each tube, grouped by the kind of their error."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 

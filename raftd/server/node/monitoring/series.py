@@ -1,7 +1,5 @@
 """The time series of the whole queue: rates, counts and latencies, for up to a week."""
 
-from __future__ import annotations
-
 from array import array
 from math import isnan
 from typing import Literal

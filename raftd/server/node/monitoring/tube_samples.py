@@ -6,8 +6,6 @@ is added to the tally of the next resolution. All of this is stored in MessagePa
 takes about 20 bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Decide which peers are admitted, and identify them by their data directories."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from raftd.common.limits import MAX_UNKNOWN_PEERS

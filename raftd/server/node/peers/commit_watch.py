@@ -6,8 +6,6 @@ some must ask for the same. It repeats its request while the waits last, so a lo
 delays them until a heartbeat.
 """
 
-from __future__ import annotations
-
 from raftd.protocol.wire.peer import WatchCommits
 from raftd.raft.core import Raft
 from raftd.server.node.environment import Transport

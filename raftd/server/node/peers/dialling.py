@@ -1,7 +1,5 @@
 """Choose the peers to which a node opens connections."""
 
-from __future__ import annotations
-
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.server.node.config import NodeConfig
 

@@ -1,7 +1,5 @@
 """Node feature levels, and requests waiting for the cluster's level to be known."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

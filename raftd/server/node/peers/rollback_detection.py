@@ -9,8 +9,6 @@ A peer detects a copy only if it was connected to the node after the copy was ma
 A position also contains the node's limits, which peers must know even while the node is down.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from raftd.protocol.schema.commands import MemoryLimit

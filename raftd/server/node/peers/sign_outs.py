@@ -5,8 +5,6 @@ because a user must be able to sign out without a majority. A sign-out is sent t
 that member confirms it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftd.protocol.wire.peer import SignedOut, SignedOutReply

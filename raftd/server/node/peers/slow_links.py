@@ -7,8 +7,6 @@ does not depose the leader. If all links are slow, the next leader is as slow, a
 has wasted the data in transit. Trials are therefore rare.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from raftd.common.limits import TICK_MS

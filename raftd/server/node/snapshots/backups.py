@@ -4,8 +4,6 @@ A backup is an ordinary snapshot whose files are kept for as long as a client ke
 Its body files are sent without the bodies of removed jobs (`dead_space.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from math import inf

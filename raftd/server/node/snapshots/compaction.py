@@ -7,8 +7,6 @@ One snapshot is written at a time, and the next does not start before the remova
 the disk may not have room for both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 

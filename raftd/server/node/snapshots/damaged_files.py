@@ -4,8 +4,6 @@ The state in memory does not depend on these files, so a new snapshot makes them
 no quorum. The damaged files are removed after it has been verified.
 """
 
-from __future__ import annotations
-
 from raftd.server.node.state import NodeState
 
 

@@ -5,8 +5,6 @@ file, which a snapshot states before the file is read: the last four dead bytes 
 restore it. They reveal no more than that checksum, and damage in the file still changes it.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_right
 from collections import defaultdict

@@ -12,8 +12,6 @@ The last two limits are lower on small disks. A node that keeps refusing data is
 gives up its body files if that makes room for a leader's snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftd.common.limits import TICK_MS

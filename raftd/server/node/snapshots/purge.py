@@ -4,8 +4,6 @@ The log between the last two snapshots is kept, so that slightly lagging followe
 snapshot. It is removed too if disk space is low or the node is idle.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from raftd.raft.messages import Snapshot

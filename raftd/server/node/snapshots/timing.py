@@ -5,8 +5,6 @@ whole state. The interval therefore grows with the state. It is shorter while di
 an idle node takes a snapshot if that frees enough space.
 """
 
-from __future__ import annotations
-
 from raftd.common.limits import SNAPSHOT_LOG_BYTES
 from raftd.server.jobs.machine import StateMachine
 from raftd.server.node.snapshots.disk_space import DiskSpaceMonitor

@@ -6,8 +6,6 @@ own state until the new one is complete, so a failed transfer loses nothing:
     chunks received ──▶ complete, durable, verified ──▶ loaded in parts ──▶ installed
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 

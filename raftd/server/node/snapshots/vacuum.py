@@ -5,8 +5,6 @@ files with dead space. It requests snapshots until they are gone. Later files co
 was in the state at the start or has arrived since, unless the leader has sent them.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Authentication of HTTP requests by token, password, certificate or session cookie."""
 
-from __future__ import annotations
-
 import base64
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ do not send it with requests from other sites. They do send it to all ports of a
 requests also require a CSRF token that only the dashboard page knows.
 """
 
-from __future__ import annotations
-
 import hmac
 import secrets
 from collections import OrderedDict

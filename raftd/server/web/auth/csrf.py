@@ -5,8 +5,6 @@ able to send requests. Browsers describe the origin of a request in several head
 these headers is always present. Non-browser clients send none of them, and are allowed.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Container
 from ipaddress import ip_address

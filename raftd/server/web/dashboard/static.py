@@ -3,8 +3,6 @@
 The page uses `/v1` like any other client, and has only its user's permissions.
 """
 
-from __future__ import annotations
-
 import re
 from hashlib import sha256
 from importlib.resources import files

@@ -5,8 +5,6 @@ stream carries summaries rather than individual job events, and covers only the 
 summaries are computed while no page is open.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque
@@ -269,7 +267,7 @@ class Summary:
         else:
             run_in_slices(self._clock, self._send(viewer))
 
-    def _send(self, viewer: Viewer) -> Generator[None, None, None]:
+    def _send(self, viewer: Viewer) -> Generator[None]:
         """Send a summary in slices, and delay the next one according to the CPU time spent."""
         spent_s, began_s = 0.0, time.thread_time()
         try:

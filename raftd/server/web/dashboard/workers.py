@@ -1,7 +1,5 @@
 """The workers of a tube, for the dashboard."""
 
-from __future__ import annotations
-
 from heapq import nsmallest
 from itertools import chain, islice
 from typing import cast

@@ -4,10 +4,8 @@ The node serves sessions, but HTTP clients have none. An `Exchange` opens a sess
 request, and turns the node's callbacks into results that a handler can await.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from twisted.internet.defer import CancelledError, Deferred
 
@@ -34,8 +32,6 @@ from raftd.server.web.http.site import HttpRequest, do_nothing
 
 #: The maximum time in seconds that an idle session stays open.
 IDLE_SESSION_S = 0.05
-
-_T = TypeVar("_T")
 
 
 def has_missed(reply: object) -> bool:
@@ -228,7 +224,7 @@ class Exchange:
             raise Rejected("not-authorized", explain(self.permissions(), *needs))
         return result
 
-    def wait(self, done: Deferred[_T]) -> Deferred[_T]:
+    def wait[T](self, done: Deferred[T]) -> Deferred[T]:
         """Arrange for `done` to be cancelled on timeout or disconnect, and return it."""
         self._waiting = done
         return done

@@ -1,7 +1,5 @@
 """HTTP errors as problem details (RFC 9457), or in the format of the topics API."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 They are encoded here because twisted.web validates each header of each reply, which is slow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import lru_cache
 from http import HTTPStatus

@@ -4,8 +4,6 @@ The signature of a handler is the only description of its endpoint. The same ann
 requests, generate the specification (`openapi.py`), and are checked by mypy.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable, Mapping
@@ -13,7 +11,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from functools import cache, lru_cache
 from types import NoneType
-from typing import Any, TypeVar, get_origin, get_type_hints
+from typing import Any, get_origin, get_type_hints
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -42,8 +40,6 @@ _MAX_PARAMETERS = 100
 _ESCAPED_NAMES = {"~.": ".", "~..": ".."}
 _PATTERN = re.compile(r"`str` matching regex '.*'")
 _BODY_IS_NOT_TEXT = re.compile(r"Expected `str`, got `\w+` - at `\$(\[\d+\])?\.body`")
-_Method = TypeVar("_Method", bound=Callable[..., object])
-_Query = TypeVar("_Query", bound=msgspec.Struct)
 #: OpenAPI links, by the name of the endpoint that they lead to.
 Links = Mapping[str, Mapping[str, object]]
 
@@ -130,9 +126,9 @@ class RouteTree:
         return tree._by_method, parameters
 
 
-def route(
+def route[Method: Callable[..., object]](
     method: str, path: str, needs: RequiredPermission = RequiredPermission.USER, **rest: Any
-) -> Callable[[_Method], _Method]:
+) -> Callable[[Method], Method]:
     """Mark a method as the handler of a route. `rest` contains other fields of `Route`.
 
     After the request, the method takes the parameters in `path` by name, then optionally a struct
@@ -141,7 +137,7 @@ def route(
     annotations. The first line of the docstring is the summary in the specification.
     """
 
-    def mark(function: _Method) -> _Method:
+    def mark(function: Method) -> Method:
         hints = get_type_hints(function)
         reply_type = rest.pop("reply_type", hints.pop("return"))
         for name in list(hints)[1:]:
@@ -343,7 +339,7 @@ def _find_list_fields(kind: type) -> set[str]:
     return {item.name for item in msgspec.structs.fields(kind) if get_origin(item.type) is list}
 
 
-def read_query(text: str, kind: type[_Query]) -> _Query:
+def read_query[Query: msgspec.Struct](text: str, kind: type[Query]) -> Query:
     """Return the parameters of the query string. Raises BadRequest."""
     if not text and len(kind.__struct_defaults__) == len(kind.__struct_fields__):
         return kind()

@@ -8,8 +8,6 @@ and they misread some valid schemas:
 - An object without `additionalProperties` or `properties` becomes an empty object.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, get_args
 

@@ -4,8 +4,6 @@ Each complete request is passed to the handler as an `HttpRequest`. The handler 
 immediately or later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial

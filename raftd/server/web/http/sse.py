@@ -1,7 +1,5 @@
 """Server-sent events: the parts that `/events` and `/summary` share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -5,11 +5,9 @@ it with `_read`, which waits until this node has applied all acknowledged change
 Rejected for the errors that all endpoints share.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -42,8 +40,6 @@ from raftd.server.web.v1 import types as s
 
 #: The problems of every route whose operation needs a feature level.
 OPERATION_PROBLEMS = ("older-node", "outcome-unknown")
-
-_T = TypeVar("_T")
 
 
 class Page(s.Input):
@@ -170,19 +166,19 @@ class QueueApi:
                 waits.cancel(exchange.session)
         return found
 
-    async def _read(
+    async def _read[T](
         self,
         request: RoutedRequest,
-        query: Callable[[StateMachine, int], _T],
+        query: Callable[[StateMachine, int], T],
         count_scanned: Callable[[StateMachine], int] = scan_nothing,
-    ) -> _T:
+    ) -> T:
         """Run a linearizable query and return its result.
 
         `query` receives the state and the log time, and can raise Rejected. `count_scanned` returns
         the number of items that the query scans.
         """
 
-        def checked(machine: StateMachine, now_ms: int, node: int, session: int) -> _T:
+        def checked(machine: StateMachine, now_ms: int, node: int, session: int) -> T:
             if request.need is not None and not request.permissions.allows(*request.need):
                 raise refuse(request.permissions, request.need)
             return query(machine, now_ms)

@@ -5,8 +5,6 @@ the client disconnects first. After that, the client needs only the reservation 
 any connection.
 """
 
-from __future__ import annotations
-
 from itertools import chain, islice
 from typing import Annotated, Any
 

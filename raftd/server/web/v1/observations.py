@@ -1,7 +1,5 @@
 """The observations of this node: series, errors and ended jobs (docs/reference/alerts.md)."""
 
-from __future__ import annotations
-
 from typing import Annotated, get_args
 
 from msgspec import Meta, Struct

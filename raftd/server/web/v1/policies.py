@@ -1,7 +1,5 @@
 """Tube policies and dead letter replay (`docs/applications/policies.md`)."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from datetime import datetime
 from typing import Annotated, Literal

@@ -1,7 +1,5 @@
 """Putting jobs (`POST /v1/tubes/{tube}/jobs`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from hashlib import sha256

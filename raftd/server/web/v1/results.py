@@ -1,7 +1,5 @@
 """The outcome and the result of a job (`/v1/jobs/{id}/outcome`, `/v1/jobs/{id}/result`)."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from msgspec import UNSET, Struct, UnsetType

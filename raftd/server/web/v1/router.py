@@ -1,7 +1,5 @@
 """Construction of the router for `/v1`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

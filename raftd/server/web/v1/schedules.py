@@ -1,7 +1,5 @@
 """Scheduled jobs (`/v1/schedules`, `docs/applications/schedules.md`)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec import Struct

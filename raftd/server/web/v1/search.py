@@ -1,7 +1,5 @@
 """Selections of jobs: in queue order (`/jobs`), or by their content (`/search`, `/erase`)."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from functools import partial
 from itertools import islice

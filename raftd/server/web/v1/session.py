@@ -1,7 +1,5 @@
 """Browser sign-in and sign-out, and the current login (`/v1/session`)."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta, Struct

@@ -1,7 +1,5 @@
 """Endpoints for the checkpoints, step values, signals and the timeline of a job."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 from msgspec import UNSET, Meta, Struct, UnsetType

@@ -5,8 +5,6 @@ result. Values other than the sort key are computed only for the tubes on the re
 Additional users therefore cost little, even with ten thousand tubes.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from bisect import bisect_right

@@ -1,7 +1,5 @@
 """Tubes (`/v1/tubes`) and statistics for all tubes (`/v1/stats`)."""
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Annotated, Literal
 

@@ -4,8 +4,6 @@ These types validate requests and generate the OpenAPI specification. Durations 
 timestamps are log time in RFC 3339 format. A job body is a string, or base64 if it is not UTF-8.
 """
 
-from __future__ import annotations
-
 from codecs import getincrementaldecoder
 from collections.abc import Container
 from datetime import UTC, datetime

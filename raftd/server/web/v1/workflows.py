@@ -1,7 +1,5 @@
 """Endpoints for groups, for parent jobs and their children, and for successors."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType

@@ -1,7 +1,5 @@
 """The run of one cell: a worker, and a tube with bad jobs between healthy ones."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

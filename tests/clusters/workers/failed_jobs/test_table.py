@@ -27,8 +27,6 @@ All settings are the defaults or those of the manual, and no tube has a policy, 
 - the jobs that stop Node.js have a time to run of three seconds.
 """
 
-from __future__ import annotations
-
 import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack

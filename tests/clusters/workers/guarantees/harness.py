@@ -1,7 +1,5 @@
 """An application with its own user and worker, and the observations of the contract's table."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -24,8 +24,6 @@ attempt, and is then buried:
 A letter refers to the reason in `EXCEPTIONS` why a cell differs from the contract, or is empty.
 """
 
-from __future__ import annotations
-
 import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """A shop whose steps record each of their runs. `SHOP_VERSION=2` adds a step."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

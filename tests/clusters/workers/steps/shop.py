@@ -1,7 +1,5 @@
 """A shop on three nodes with TLS and a user: its workers, its web application and its faults."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Workflows on a real node, in the cases in which they could stall or never rest."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 

@@ -1,7 +1,5 @@
 """1,000 workflows with every feature of steps, through failures, a deploy and a restore."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import chain, pairwise
 

@@ -1,7 +1,5 @@
 """The kinds of workers, the ways in which they are away, and the events at their node."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import NamedTuple
 

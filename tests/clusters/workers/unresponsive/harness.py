@@ -3,8 +3,6 @@
 A trial changes routing rules, so it runs in its own namespaces. Its processes end with them.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

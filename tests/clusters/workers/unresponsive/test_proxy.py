@@ -4,8 +4,6 @@ The workers' machine is a network namespace, in which a firewall drops the packe
 The trial runs in namespaces of its own, and its processes end with them.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

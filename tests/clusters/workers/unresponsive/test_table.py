@@ -9,8 +9,6 @@ follow from the rule in docs/start/guarantees.md, with the default settings:
     limit, at most 60 seconds. A period that ends during an outage begins again.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from itertools import product
 from math import inf

@@ -1,7 +1,5 @@
 """The output of `raftd status`."""
 
-from __future__ import annotations
-
 import msgspec
 from rich.console import Console
 

@@ -1,7 +1,5 @@
 """The output of `raftd member`."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """`raftd member wait-safe`."""
 
-from __future__ import annotations
-
 import re
 from itertools import product
 from random import Random

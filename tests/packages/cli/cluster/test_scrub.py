@@ -1,7 +1,5 @@
 """`raftd scrub` with stubs of members that are old, stuck or behind other addresses."""
 
-from __future__ import annotations
-
 import json
 from contextlib import nullcontext
 from itertools import chain, repeat

@@ -1,7 +1,5 @@
 """The output of `raftd status` for a node."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import msgspec

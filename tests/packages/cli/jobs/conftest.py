@@ -1,7 +1,5 @@
 """Commands that run in this process, against the node of the test file."""
 
-from __future__ import annotations
-
 import shlex
 
 import pytest

@@ -1,7 +1,5 @@
 """`raftd attention`, and the related parts of `raftd status` and `raftd tubes`, with real nodes."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """The commands that find, inspect, cancel and wait for jobs, with a real node."""
 
-from __future__ import annotations
-
 import json
 import re
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Patterns and erasure in the command and the clients, with a real node."""
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import ThreadPoolExecutor
 

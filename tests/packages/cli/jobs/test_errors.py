@@ -1,7 +1,5 @@
 """`raftd errors` and the figures of `raftd tubes`, with a real node."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

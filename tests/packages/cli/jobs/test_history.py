@@ -1,7 +1,5 @@
 """The client's calls and the commands that read the history of a tube, with a real node."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """The commands for a job with steps, with a real node."""
 
-from __future__ import annotations
-
 from raftd.client import Client
 from raftd.tasks import App, Signal, step_sync
 from raftd.testing import run_tasks

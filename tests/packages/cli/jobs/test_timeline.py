@@ -1,7 +1,5 @@
 """The timeline that `raftd job` shows for real workflows, and the remedies that it prints."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

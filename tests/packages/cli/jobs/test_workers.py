@@ -1,7 +1,5 @@
 """`raftd workers`, with a real node."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

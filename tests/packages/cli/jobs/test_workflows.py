@@ -1,7 +1,5 @@
 """The commands for groups, parent jobs, successors and replacing, with a real node."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

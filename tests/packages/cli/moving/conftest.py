@@ -1,7 +1,5 @@
 """A node that is emptied after each test, and commands that run in this process."""
 
-from __future__ import annotations
-
 import shlex
 
 import pytest

@@ -1,7 +1,5 @@
 """Helpers for the tests of imports and exports."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager, suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """`raftd import` from a real beanstalkd. $MOVED_JOBS is the number of jobs in the test of kills."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

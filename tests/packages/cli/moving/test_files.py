@@ -1,7 +1,5 @@
 """`raftd export`, and `raftd import` of a file."""
 
-from __future__ import annotations
-
 import base64
 import codecs
 import json

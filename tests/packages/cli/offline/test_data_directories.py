@@ -1,8 +1,6 @@
 """Commands that read or write data directories of real nodes: log, job, backup, restore and
 recover."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Commands in the output of `raftd log dump`."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 import pytest

@@ -1,7 +1,5 @@
 """The commands that inspect a data directory do not read its log into memory."""
 
-from __future__ import annotations
-
 import json
 from itertools import chain
 

@@ -1,7 +1,5 @@
 """Groups and parent jobs in the output of the commands that read a data directory."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.cli.offline.job_events import _DESCRIPTIONS, read_report

@@ -1,7 +1,5 @@
 """`raftd console` in a pipe and at a terminal, also when a node fails."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

@@ -1,7 +1,5 @@
 """The commands for jobs, tubes and schedules, with a real node."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

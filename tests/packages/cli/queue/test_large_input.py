@@ -1,7 +1,5 @@
 """Commands stop reading a file or standard input at a stated limit."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`raftd init` while a new cluster starts."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """`raftd tls`: the files that it creates, renews, revokes and keeps."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

@@ -1,7 +1,5 @@
 """$RAFTD_TOKEN together with a client certificate."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

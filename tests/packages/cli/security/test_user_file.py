@@ -1,7 +1,5 @@
 """`raftd user apply`."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """Test `raftd init`, `user add` and `grant`, their URLs, and the remedies in refusals."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

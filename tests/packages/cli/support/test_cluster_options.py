@@ -1,7 +1,5 @@
 """The options that name a cluster, which all commands that connect to nodes have."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import click

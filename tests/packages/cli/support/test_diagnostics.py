@@ -1,7 +1,5 @@
 """Error messages and exit statuses that all commands share."""
 
-from __future__ import annotations
-
 import click
 import pytest
 

@@ -1,8 +1,6 @@
 """Secrets that are read from files: an error must not contain a secret that was given instead of a
 file name."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

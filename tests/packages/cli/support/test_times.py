@@ -1,7 +1,5 @@
 """Times in options: local time with both changes of the clocks, and times that raftd prints."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """The core of a client, connected in memory to a node that the test controls."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from random import Random
 from typing import Any

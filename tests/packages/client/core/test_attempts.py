@@ -1,7 +1,5 @@
 """Test the time limit, the cancellation and the progress of reserved jobs."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Test the core of the clients with simulated bytes and time."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

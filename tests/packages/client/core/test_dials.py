@@ -1,7 +1,5 @@
 """Test the order and the overlap of the attempts to connect, on a simulated network."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from math import inf
 from random import Random

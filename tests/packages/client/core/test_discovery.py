@@ -1,7 +1,5 @@
 """Test the addresses that clients learn from the cluster."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

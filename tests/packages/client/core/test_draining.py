@@ -1,7 +1,5 @@
 """Test clients whose node is draining, or is cut off from the other nodes."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Test the replacement of a subscription that has too many jobs or too much credit."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import operations as o

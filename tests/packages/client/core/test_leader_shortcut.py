@@ -1,7 +1,5 @@
 """Test when a producer moves to the leader, and back."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from random import Random
 

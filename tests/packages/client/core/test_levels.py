@@ -1,7 +1,5 @@
 """Test a client whose node or cluster has a lower feature level."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -1,7 +1,5 @@
 """Test clients of a node that closes all connections, as a node without a leader does."""
 
-from __future__ import annotations
-
 import socket
 import time
 from contextlib import closing

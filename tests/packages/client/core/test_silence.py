@@ -1,7 +1,5 @@
 """Test the silence limit: a stalled client keeps its jobs, and a failed client loses them."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Test a client whose process is stalled: it still connects, and checks an old connection."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import time

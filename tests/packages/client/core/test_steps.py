@@ -1,7 +1,5 @@
 """Test deletes with successors."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.client.core.reservations import Subscription

@@ -1,7 +1,5 @@
 """Test the order of a client's subscriptions among its other requests."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.client.core import pending_requests

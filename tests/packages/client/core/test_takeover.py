@@ -1,7 +1,5 @@
 """Test a client whose session is taken over by another connection."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import replies as r

@@ -1,7 +1,5 @@
 """Test waits for the end of jobs."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

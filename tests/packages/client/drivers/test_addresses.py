@@ -1,7 +1,5 @@
 """Test how all clients choose among the addresses of a name in the URL."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Test all clients behind a load balancer, whose members announce other addresses."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

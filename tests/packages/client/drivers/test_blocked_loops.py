@@ -1,7 +1,5 @@
 """Test jobs that hang, or that block the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Test the timeouts of calls that wait behind others. All clients share this part of the driver."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 
 import pytest

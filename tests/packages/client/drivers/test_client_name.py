@@ -1,7 +1,5 @@
 """Test the name with which a client identifies itself."""
 
-from __future__ import annotations
-
 import socket
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """Test the clients with third-party event loops and in forked processes."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

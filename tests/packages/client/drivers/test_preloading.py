@@ -1,7 +1,5 @@
 """Test event loop clients that are created before a fork and started after it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

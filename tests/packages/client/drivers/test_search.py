@@ -1,7 +1,5 @@
 """Test the search for a node that knows a leader."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """Test the blocking client: forked processes and shared clients."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

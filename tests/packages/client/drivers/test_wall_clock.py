@@ -1,7 +1,5 @@
 """Test the Twisted client with a reactor whose wall clock is adjusted."""
 
-from __future__ import annotations
-
 import threading
 from queue import SimpleQueue
 from types import SimpleNamespace

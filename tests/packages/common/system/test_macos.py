@@ -1,7 +1,5 @@
 """Nodes, commands and the pytest plugin in processes that imitate macOS."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

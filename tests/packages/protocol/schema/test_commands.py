@@ -1,7 +1,5 @@
 """The list of commands is frozen. New features are operations."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 from raftd.protocol.schema import commands as c

@@ -1,7 +1,5 @@
 """Example messages."""
 
-from __future__ import annotations
-
 from raftd.protocol.wire import client
 
 #: With all fields.

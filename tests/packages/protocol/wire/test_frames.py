@@ -1,7 +1,5 @@
 """Frames and messages, including the counters of rule R21 and the incarnations of R12."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec

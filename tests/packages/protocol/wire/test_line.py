@@ -1,7 +1,5 @@
 """Commands and arguments of the line protocol, as in docs/reference/protocol.md."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tube policies as users write them, and as the log stores them."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

@@ -1,7 +1,5 @@
 """The rows of a timeline, from the checkpoints and the state of a job."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Nodes and clients ignore the fields that newer versions have added to messages."""
 
-from __future__ import annotations
-
 from typing import Any, get_args
 
 import msgspec

@@ -1,7 +1,5 @@
 """Validation of operations."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 import pytest

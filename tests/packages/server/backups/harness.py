@@ -1,7 +1,5 @@
 """Data directories that are written without a node, and commands that run in this process."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Iterator
 from contextlib import contextmanager

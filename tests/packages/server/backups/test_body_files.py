@@ -1,7 +1,5 @@
 """Backups, restores and recovery of directories whose jobs do not fit in memory."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

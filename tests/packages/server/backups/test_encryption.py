@@ -1,7 +1,5 @@
 """Encrypted backups: they can be read with their passphrase, and changes are detected."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The commands for a stopped node warn if it may lack entries, and change nothing unasked."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """The credentials and counters of a cluster that `raftd restore` creates from a backup."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Backups from a node with damaged body files. A stub serves a backup of a data directory."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from types import SimpleNamespace

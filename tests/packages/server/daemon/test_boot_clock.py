@@ -1,7 +1,5 @@
 """The boot clock, from which a restarted node continues log time."""
 
-from __future__ import annotations
-
 import time
 
 from raftd.server.daemon.service import boot_clock

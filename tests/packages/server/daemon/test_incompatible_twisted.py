@@ -1,7 +1,5 @@
 """A node does not start with a release of Twisted that has renamed a private name."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """A cluster as teams run it, with three nodes, TLS and users, through the loss of a machine."""
 
-from __future__ import annotations
-
 import ssl
 from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 

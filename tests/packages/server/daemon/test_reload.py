@@ -1,7 +1,5 @@
 """SIGHUP reports changes of the configuration file that need a restart."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

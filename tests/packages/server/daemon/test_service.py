@@ -1,7 +1,5 @@
 """The service on the real reactor, with real sockets and files."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from typing import Any

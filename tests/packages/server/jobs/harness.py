@@ -1,7 +1,5 @@
 """State machines to which tests apply commands, without a node."""
 
-from __future__ import annotations
-
 from raftd.common.limits import MAX_WATCHED_TUBES
 from raftd.protocol.schema import commands as c
 from raftd.protocol.schema import operations

@@ -1,7 +1,5 @@
 """A bulk put has the same effect as its single puts (I51)."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -1,7 +1,5 @@
 """An operator ends the session of a worker."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.common.limits import MAX_WATCHED_TUBES

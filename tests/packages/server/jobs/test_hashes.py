@@ -1,7 +1,5 @@
 """The hashes by which nodes compare their states."""
 
-from __future__ import annotations
-
 from zlib import crc32
 
 import pytest

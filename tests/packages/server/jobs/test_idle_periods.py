@@ -1,7 +1,5 @@
 """The idle periods of tubes and open parents begin again after a restore or an outage."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import commands as c

@@ -1,7 +1,5 @@
 """The state machine, with a test for each rule of the protocol."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

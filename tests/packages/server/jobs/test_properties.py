@@ -4,8 +4,6 @@ The comparison includes replies, order, states and counts. The operations includ
 timers, waits, repeated and missing batches, and gateways that are closed and opened again.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

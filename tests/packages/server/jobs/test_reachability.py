@@ -1,7 +1,5 @@
 """The waiters of an unreachable node, and the backoff after a lost worker."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import commands as c

@@ -1,7 +1,5 @@
 """A run has the same effect as its single jobs (I75)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import contextmanager
 from unittest import mock

@@ -1,7 +1,5 @@
 """Schedules in the state machine. Each occurrence is put once, even if proposed repeatedly."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import astuple, replace
 

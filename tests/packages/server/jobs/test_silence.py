@@ -1,7 +1,5 @@
 """The rule for silent workers in the state machine (docs/start/guarantees.md)."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import commands as c

@@ -4,8 +4,6 @@ The remaining work is done by later entries. Each scenario stopped or delayed a 
 limits existed.
 """
 
-from __future__ import annotations
-
 import gc
 import weakref
 

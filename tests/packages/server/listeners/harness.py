@@ -1,7 +1,5 @@
 """A simulated cluster with real listener protocols on transports in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Nodes with small memory limits."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from raftd.cli.cluster import status

@@ -1,7 +1,5 @@
 """The memory limit and quotas, as clients and operators see them."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

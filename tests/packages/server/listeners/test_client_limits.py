@@ -1,7 +1,5 @@
 """Limits of client connections and of the time that clients use in a loop iteration."""
 
-from __future__ import annotations
-
 import resource
 
 from twisted.trial.unittest import SynchronousTestCase

@@ -1,7 +1,5 @@
 """A job without an intact copy is set aside on every listener, and costs no other job anything."""
 
-from __future__ import annotations
-
 from base64 import b64decode
 
 import pytest

@@ -1,7 +1,5 @@
 """Jobs that are reserved for a connection which closes before it has delivered them."""
 
-from __future__ import annotations
-
 import socket
 from types import SimpleNamespace
 

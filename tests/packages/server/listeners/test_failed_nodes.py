@@ -1,7 +1,5 @@
 """The workers that wait at a node when it fails (docs/reference/rules.md: Failed attempts)."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import operations

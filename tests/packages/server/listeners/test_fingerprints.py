@@ -1,7 +1,5 @@
 """Idempotency keys across protocols and versions."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from hashlib import blake2b, sha256
 

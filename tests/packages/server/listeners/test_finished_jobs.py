@@ -1,7 +1,5 @@
 """The history of tubes over HTTP and the client protocol, with users."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

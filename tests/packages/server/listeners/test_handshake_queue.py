@@ -1,7 +1,5 @@
 """The order and the limits of the TLS handshakes of clients."""
 
-from __future__ import annotations
-
 import socket
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Invalid UTF-8 in the requests of the client protocol."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

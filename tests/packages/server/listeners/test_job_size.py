@@ -1,7 +1,5 @@
 """The default job size, and the connection limits that depend on the size of jobs."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Waits, searches, stop notices and large results on the client listener."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """A delivery states when its job was put, and whether the attempt is the last."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import operations as o

@@ -1,7 +1,5 @@
 """The line listener: commands and expected replies, on a single node and on a follower of three."""
 
-from __future__ import annotations
-
 import itertools
 
 from twisted.trial.unittest import SynchronousTestCase

@@ -1,7 +1,5 @@
 """The client listener: sessions, operations, reads and subscriptions."""
 
-from __future__ import annotations
-
 from unittest.mock import ANY
 
 import pytest

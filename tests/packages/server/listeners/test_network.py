@@ -1,7 +1,5 @@
 """Outgoing connections to peers."""
 
-from __future__ import annotations
-
 from twisted.internet.address import IPv4Address
 from twisted.internet.interfaces import IReactorPluggableNameResolver
 from twisted.internet.protocol import Factory, Protocol

@@ -1,7 +1,5 @@
 """Requests in the first moments of a cluster, and in a cluster below the newest level."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

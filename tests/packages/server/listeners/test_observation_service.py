@@ -1,7 +1,5 @@
 """The observations across restarts."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test how rejections, the status, the metrics and the log report a lack of space."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 import msgspec

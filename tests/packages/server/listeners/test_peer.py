@@ -1,7 +1,5 @@
 """The peer listener: accepted and refused connections."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 from types import SimpleNamespace

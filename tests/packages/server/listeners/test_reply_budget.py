@@ -1,7 +1,5 @@
 """The budget for unsent replies, with Twisted's transports on pairs of sockets."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from itertools import product

@@ -1,7 +1,5 @@
 """A node's TLS connection, joined in memory with another node or with a client."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta

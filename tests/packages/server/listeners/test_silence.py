@@ -1,7 +1,5 @@
 """Test the rule for silent workers at the client listener (docs/start/guarantees.md)."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

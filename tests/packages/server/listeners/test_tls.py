@@ -1,7 +1,5 @@
 """TLS listeners before the end of a handshake, and certificate files."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Test the cost of listing tubes."""
 
-from __future__ import annotations
-
 from unittest.mock import MagicMock, Mock
 
 from raftd.protocol.wire.client import TubesRequest

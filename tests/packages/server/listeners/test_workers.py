@@ -1,7 +1,5 @@
 """Listing workers and ending their sessions, through the listeners of simulated nodes."""
 
-from __future__ import annotations
-
 import json
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Groups, parents, successors and replacing on the client listener."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Simulated clusters, and clients of their gateways."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Every administrative request receives a reply, even if its leader fails."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.common.limits import TICK_MS

@@ -1,7 +1,5 @@
 """The safety rules of automatic membership."""
 
-from __future__ import annotations
-
 from random import Random
 from types import SimpleNamespace
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """The data of every command counts toward the limits on batches and gateway memory."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import fields, replace
 

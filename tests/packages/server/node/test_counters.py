@@ -1,7 +1,5 @@
 """The counters of a process that has run for a long time, or has often been restarted."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 import pytest

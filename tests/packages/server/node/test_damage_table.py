@@ -4,8 +4,6 @@ A row damages one file of a running node, which nothing has read yet. It ends wi
 commits and delivers its jobs, and with data directories that are intact again.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from pathlib import Path
 

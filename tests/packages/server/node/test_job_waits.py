@@ -1,7 +1,5 @@
 """Waits for a job whose end this node has not seen as an event, and waits for values."""
 
-from __future__ import annotations
-
 import msgspec
 
 from raftd.lab.sim.cluster import SimCluster

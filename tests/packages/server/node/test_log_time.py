@@ -1,7 +1,5 @@
 """After a restart, log time advances by the downtime, even if clocks are wrong."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The event loop and the gateway: commands are applied once and in order, despite message loss."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import weakref

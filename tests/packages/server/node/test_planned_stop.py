@@ -1,7 +1,5 @@
 """A planned stop records no failed attempts, and does not wait for a majority."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.common.limits import SESSION_TIMEOUT_MS, TICK_MS

@@ -1,7 +1,5 @@
 """Batches and reads whose replies take longer than their timeouts."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

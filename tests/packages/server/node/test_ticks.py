@@ -1,7 +1,5 @@
 """Ticks of idle and suspended nodes."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """A node reports the difference between its wall clock and the leader's, which schedules follow."""
 
-from __future__ import annotations
-
 from raftd.common.limits import MAX_CLOCK_SKEW_MS
 from raftd.lab.sim.cluster import SimCluster
 from raftd.protocol.wire.peer import ClockReply, ClockRequest

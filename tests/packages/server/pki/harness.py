@@ -1,7 +1,5 @@
 """Certificates that other authorities issue, but `raftd tls` does not."""
 
-from __future__ import annotations
-
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 

@@ -1,7 +1,5 @@
 """Creating and reading certificate files."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import pytest

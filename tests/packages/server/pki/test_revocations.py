@@ -1,7 +1,5 @@
 """Revoked certificates at all listeners of nodes with TLS, with real sockets."""
 
-from __future__ import annotations
-
 import runpy
 from pathlib import Path
 from typing import Any

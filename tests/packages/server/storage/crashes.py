@@ -1,7 +1,5 @@
 """Short scenarios of a store, the states of its disk after a power failure, and their check."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, combinations
 from random import Random

@@ -1,7 +1,5 @@
 """A store on a simulated disk, with workers that tests control."""
 
-from __future__ import annotations
-
 import errno
 from collections import deque
 from collections.abc import Callable, Iterable

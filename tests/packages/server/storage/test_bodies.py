@@ -1,7 +1,5 @@
 """Body files: the page cache, and read errors."""
 
-from __future__ import annotations
-
 import errno
 import os
 from random import Random

@@ -1,7 +1,5 @@
 """The body files of a snapshot: their transfer to a follower, and damage at either end."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.common.limits import Limits

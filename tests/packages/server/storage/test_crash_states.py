@@ -5,8 +5,6 @@ never written. No term or vote is lost, and no incarnation is used twice. The st
 for damage or an uncertain log tail, and the node can continue.
 """
 
-from __future__ import annotations
-
 from itertools import chain
 from random import Random
 

@@ -1,7 +1,5 @@
 """Recovery needs only the entries after the snapshot, and notices if any of them are lost."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Files are ordered by their numbers, even if these outgrow the padding of the names."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from raftd.raft.messages import Configuration

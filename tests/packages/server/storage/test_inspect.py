@@ -1,7 +1,5 @@
 """Inspection of a data directory, also while its node is writing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

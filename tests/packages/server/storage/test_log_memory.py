@@ -1,7 +1,5 @@
 """Recovery reads a log of any size in bounded memory, and only the worker copies new entries."""
 
-from __future__ import annotations
-
 import tracemalloc
 from pathlib import Path
 

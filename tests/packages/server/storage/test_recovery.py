@@ -1,7 +1,5 @@
 """Recovery of the log: truncated and damaged segments, and the three cases of `records.py`."""
 
-from __future__ import annotations
-
 import errno
 import os
 from zlib import crc32

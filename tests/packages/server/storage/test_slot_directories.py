@@ -1,7 +1,5 @@
 """The data directories of a slot."""
 
-from __future__ import annotations
-
 import shutil
 from random import Random
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """The writes of the log that may run in the reactor thread."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.server.storage.store import SMALL_WRITE_BYTES

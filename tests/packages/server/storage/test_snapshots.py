@@ -1,7 +1,5 @@
 """Snapshot files and purged logs: damage, missing files, and transfers to followers."""
 
-from __future__ import annotations
-
 import errno
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The vote file: one record in two slots, of which one is always complete."""
 
-from __future__ import annotations
-
 import errno
 from typing import get_type_hints
 

@@ -1,7 +1,5 @@
 """HTTP requests without a connection, to nodes of a simulated cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from unittest.mock import patch

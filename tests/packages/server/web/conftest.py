@@ -1,7 +1,5 @@
 """Fixtures for the tests of the dashboard's stream."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -1,7 +1,5 @@
 """The HTTP API of a simulated node."""
 
-from __future__ import annotations
-
 from raftd.lab.sim.cluster import SimCluster
 from raftd.server.listeners.context import ServerContext
 from raftd.server.web.metrics import NodeCollector

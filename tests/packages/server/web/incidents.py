@@ -1,7 +1,5 @@
 """Incidents of a tube over half an hour, with a real queue and its observations."""
 
-from __future__ import annotations
-
 import itertools
 from types import SimpleNamespace
 

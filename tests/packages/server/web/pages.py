@@ -1,7 +1,5 @@
 """Open pages of the dashboard on simulated nodes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

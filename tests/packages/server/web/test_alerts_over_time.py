@@ -1,7 +1,5 @@
 """The alerts that fire if Prometheus scrapes a node every minute of an incident."""
 
-from __future__ import annotations
-
 import shutil
 from collections import defaultdict
 from functools import partial

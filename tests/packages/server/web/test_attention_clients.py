@@ -1,7 +1,5 @@
 """Refused puts and expiring certificates in the list of concerns, on simulated nodes."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """The list of concerns in `/summary`, on simulated nodes."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Incidents and healthy tubes over half an hour, with a real queue and its observations."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 

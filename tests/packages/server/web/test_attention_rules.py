@@ -1,7 +1,5 @@
 """The rules that decide what needs attention: a real queue with given figures."""
 
-from __future__ import annotations
-
 from random import Random
 from types import SimpleNamespace
 

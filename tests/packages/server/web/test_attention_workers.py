@@ -1,7 +1,5 @@
 """The report of silent workers that hold jobs."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Backups over HTTP."""
 
-from __future__ import annotations
-
 from tests.packages.server.web.harness import create_listener
 
 

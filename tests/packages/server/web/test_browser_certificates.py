@@ -1,7 +1,5 @@
 """Browser sessions of users who signed in with a certificate."""
 
-from __future__ import annotations
-
 import re
 
 from raftd.protocol.schema.users import Login

@@ -1,7 +1,5 @@
 """`/events` on simulated nodes: no event is lost or repeated, also after a change of nodes."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """`/v1` on simulated nodes: headers, time limits, cancelling, outcomes, progress and search."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from base64 import b64encode

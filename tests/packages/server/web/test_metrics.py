@@ -1,7 +1,5 @@
 """Metrics about jobs and backups, on simulated nodes."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """`/v1` on simulated nodes: figures, series, errors, and the lists of retrying and ended jobs."""
 
-from __future__ import annotations
-
 import json
 
 from raftd.common.passwords import hash_token

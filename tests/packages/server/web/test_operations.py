@@ -1,7 +1,5 @@
 """`/v1` submits operations, or older commands with the same effect at lower feature levels."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

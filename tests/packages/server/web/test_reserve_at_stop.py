@@ -1,7 +1,5 @@
 """A job that a worker has received over HTTP stays reserved when its node stops."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.common.limits import SESSION_TIMEOUT_MS, TICK_MS

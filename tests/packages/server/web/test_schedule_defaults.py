@@ -1,7 +1,5 @@
 """Scheduled jobs take the priority and the time to run that their schedule omits from the tube."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

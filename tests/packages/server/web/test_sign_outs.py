@@ -1,7 +1,5 @@
 """A sign-out ends the user's browser sessions on all nodes."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from raftd.lab.sim.cluster import SimCluster

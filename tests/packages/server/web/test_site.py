@@ -1,7 +1,5 @@
 """The HTTP listener: headers of replies, and requests that are rejected before any handler."""
 
-from __future__ import annotations
-
 import gc
 import json
 import weakref

@@ -1,7 +1,5 @@
 """`/v1` on simulated nodes: checkpoints, signals and the timeline of a job."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.server.web.v1.types import MAX_U32

@@ -1,7 +1,5 @@
 """`/summary` on simulated nodes, the table of tubes, and browser sessions."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Topics and messages after timeouts and disconnects: no message is lost."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.lab.sim.cluster import SimCluster

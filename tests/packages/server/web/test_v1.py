@@ -1,7 +1,5 @@
 """`/v1` on simulated nodes: replies, effects, reservations after failures, and invalid requests."""
 
-from __future__ import annotations
-
 import base64
 import json
 from urllib.parse import quote

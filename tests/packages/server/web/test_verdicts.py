@@ -1,7 +1,5 @@
 """`raftd attention`, the dashboard and Prometheus give the same verdict on each incident."""
 
-from __future__ import annotations
-
 import shutil
 from types import SimpleNamespace
 

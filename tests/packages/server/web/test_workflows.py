@@ -1,7 +1,5 @@
 """`/v1` on simulated nodes: groups, parent jobs, atomic steps, replacing, and stored results."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 
 import msgspec

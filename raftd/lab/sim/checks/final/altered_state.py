@@ -4,8 +4,6 @@ If the other nodes are a majority, the node must be found and rebuilt, even if i
 loses power meanwhile. Otherwise the nodes must report a dispute, and keep their states.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from raftd.lab.sim.checks.records import require

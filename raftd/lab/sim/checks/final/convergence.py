@@ -9,8 +9,6 @@ must then
 - reach the same state, with empty buffers
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

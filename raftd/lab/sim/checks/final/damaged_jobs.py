@@ -3,8 +3,6 @@
 The requests for jobs follow the check of calls, so they are not recorded.
 """
 
-from __future__ import annotations
-
 from raftd.common.errors import CorruptionError
 from raftd.lab.sim.checks.bodies import has_intact_copy
 from raftd.lab.sim.checks.records import Violation, require

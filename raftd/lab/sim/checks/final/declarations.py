@@ -1,7 +1,5 @@
 """The invariant that a tube has the options of its task, and the overrides of operators (I81)."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

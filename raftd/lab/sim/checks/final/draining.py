@@ -4,8 +4,6 @@ An application runs on a copy of the final state. Its backlog replaces the jobs 
 whose tubes, users and kept data remain.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import count
 from typing import Any

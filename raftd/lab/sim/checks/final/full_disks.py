@@ -4,8 +4,6 @@ The disks stay small until then. Nodes may be lost and bodies damaged at the sam
 requests follow the check of calls, so they are not recorded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """The invariants of keys that must outlast something: a flood of puts (I78), and a job (I82)."""
 
-from __future__ import annotations
-
 from itertools import count
 
 from raftd.lab.sim.checks.final.draining import Application

@@ -3,8 +3,6 @@
 The worker always prefers the earliest stage that has room, which is the worst order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

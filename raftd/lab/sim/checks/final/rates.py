@@ -1,7 +1,5 @@
 """The invariants of a rate without a burst (I79, I80)."""
 
-from __future__ import annotations
-
 from math import ceil
 from random import Random
 

@@ -3,8 +3,6 @@
 A worker with one thread runs on a copy of the final state. The seed selects the scenario.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from itertools import count
 from random import Random

@@ -1,7 +1,5 @@
 """The invariants that cancelled workflows clean up (I85), and that workflows drain (I86)."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from raftd.common.limits import ENDLESS_PAUSE_MS

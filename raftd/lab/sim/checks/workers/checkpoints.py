@@ -1,7 +1,5 @@
 """Check checkpoints and wake-ups after each entry, independently of the model (I73, I74)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftd.lab.sim.checks.records import require

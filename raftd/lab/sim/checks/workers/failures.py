@@ -1,7 +1,5 @@
 """Check the rule for failed attempts (I62) against the job events, independently of the model."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftd.lab.sim.checks.records import require

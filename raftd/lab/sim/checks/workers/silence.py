@@ -1,7 +1,5 @@
 """Check the rule for silent workers (I63) against the entries, independently of the model."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftd.common.limits import MAX_PATIENCE_MS

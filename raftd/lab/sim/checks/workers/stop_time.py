@@ -1,7 +1,5 @@
 """Check that a worker has its stop time after a time limit (I77), independently of the model."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftd.lab.sim.checks.records import require

@@ -1,7 +1,5 @@
 """Check what outlasts a job, independently of the model: its mailboxes and its key (I83, I84)."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from raftd.lab.sim.checks.records import require

@@ -3,8 +3,6 @@
 A lineage is a list of (id, tube, headers).
 """
 
-from __future__ import annotations
-
 from fnmatch import fnmatchcase
 from typing import Any
 

@@ -3,8 +3,6 @@
 The functions return the reply that rejects a command, or None.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftd.lab.sim.model.auth import users as access

@@ -15,8 +15,6 @@ A login is [method, user, proof]. Functions that check a permission return the r
 the command, or None.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 from fnmatch import fnmatchcase
 from typing import Any

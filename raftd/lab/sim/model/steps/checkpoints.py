@@ -4,8 +4,6 @@ A job has its `checkpoints`, as [time, duration, value] by name. `awaits` names 
 last wait, and `suspended` indicates whether its last reservation has ended with that wait.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from hashlib import blake2b

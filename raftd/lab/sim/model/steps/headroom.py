@@ -3,8 +3,6 @@
 A favored job has a `place`: [its number, the time at which the job last ran].
 """
 
-from __future__ import annotations
-
 from raftd.lab.sim.model import sizes
 from raftd.lab.sim.model.sizes import Job, Model
 

@@ -6,8 +6,6 @@ if there is none. A node misses the digest if it learns of the time too late, or
 snapshot. The comparison is then repeated with a longer notice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from functools import partial

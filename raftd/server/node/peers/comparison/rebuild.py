@@ -7,8 +7,6 @@ The own snapshot is for inspection: the state in memory may be the only one with
 is rebuilt as soon as it has a snapshot after `diverged_index`, so a crash can occur at any step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from math import inf

@@ -5,8 +5,6 @@ summaries at the same indexes. It also summarizes its current state for each rep
 do too. Neither needs an entry in the log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftd.common.limits import TICK_MS

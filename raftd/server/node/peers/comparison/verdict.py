@@ -1,7 +1,5 @@
 """The conclusion that a node draws from its own hashes and those of its peers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Set
 from typing import NamedTuple
 

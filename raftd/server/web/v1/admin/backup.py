@@ -1,7 +1,5 @@
 """Backups over HTTP (`/v1/backup`), in the format of `raftd backup`."""
 
-from __future__ import annotations
-
 from twisted.internet.interfaces import IPushProducer
 from zope.interface import implementer
 

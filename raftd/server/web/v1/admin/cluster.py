@@ -1,7 +1,5 @@
 """The members and the leader of the cluster (`/v1/cluster`), and its workers (`/v1/workers`)."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 from msgspec import Meta, Struct

@@ -3,8 +3,6 @@
 Other changes to users require `raftd user`, `raftd token` and `raftd grant`.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -1,7 +1,5 @@
 """The endings that are the same in all Python programs, and the sender of a cell's jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """A state machine with users."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 
 from raftd.protocol.schema import commands as c

@@ -1,7 +1,5 @@
 """Random commands of connections and client sessions, and random changes of users."""
 
-from __future__ import annotations
-
 from random import Random
 
 from raftd.protocol.schema import commands as c

@@ -1,7 +1,5 @@
 """Only the jobs that a put creates are charged to the user's quota."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import commands as c

@@ -1,7 +1,5 @@
 """The audit records of removals of jobs in bulk."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.common.limits import MAX_REPLAY_JOBS

@@ -4,8 +4,6 @@ One of them is restored from a snapshot after each entry. The work limits are lo
 remains for later entries.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Users, permissions, tokens and the audit log (`jobs/auth/users.py`)."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec

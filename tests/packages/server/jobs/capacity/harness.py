@@ -1,7 +1,5 @@
 """A queue with a memory limit and several users."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import commands as c

@@ -1,7 +1,5 @@
 """Abandoned result sets do not stop producers, and give way to jobs and to sets in use."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import commands as c

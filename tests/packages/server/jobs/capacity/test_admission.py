@@ -1,7 +1,5 @@
 """The admission, and the allowances for started work."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import commands as c

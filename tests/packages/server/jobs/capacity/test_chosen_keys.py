@@ -1,7 +1,5 @@
 """The idempotency keys that applications have chosen last five minutes (I78)."""
 
-from __future__ import annotations
-
 from itertools import count
 
 from raftd.protocol.schema import operations as o

@@ -1,7 +1,5 @@
 """The results that only the default keeps, and the causes for which a result is missing."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import commands as c

@@ -1,7 +1,5 @@
 """The order in which workflows pause at the memory limit, and the jobs that are favored."""
 
-from __future__ import annotations
-
 from itertools import count
 
 from raftd.protocol.schema import commands as c

@@ -1,7 +1,5 @@
 """The budgets of keys, results and errors."""
 
-from __future__ import annotations
-
 import tracemalloc
 from itertools import count
 

@@ -3,8 +3,6 @@
 The random logs of `tests/releases/test_replay.py` rarely reach these boundaries.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import commands as c

@@ -1,7 +1,5 @@
 """Pipelines whose stages grow at a limit."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import commands as c

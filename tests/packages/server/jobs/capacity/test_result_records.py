@@ -1,7 +1,5 @@
 """The jobs that become result records, and the data that a new result record replaces."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

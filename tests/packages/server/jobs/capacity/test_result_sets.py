@@ -1,7 +1,5 @@
 """The results that a parent or a chord needs."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import commands as c

@@ -1,7 +1,5 @@
 """The table of jobs has the same results as a dict."""
 
-from __future__ import annotations
-
 import inspect
 import tracemalloc
 from random import Random

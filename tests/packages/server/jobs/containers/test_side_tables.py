@@ -1,7 +1,5 @@
 """A side table takes part in the life of its jobs without code elsewhere."""
 
-from __future__ import annotations
-
 from operator import attrgetter
 from typing import get_args
 

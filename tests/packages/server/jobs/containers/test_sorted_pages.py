@@ -1,7 +1,5 @@
 """`SortedPages` compared with a sorted list, and limits on its operations."""
 
-from __future__ import annotations
-
 from bisect import insort
 from random import Random
 

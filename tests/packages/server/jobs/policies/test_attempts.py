@@ -1,7 +1,5 @@
 """Reservations that count as failed attempts when a worker or a node is lost."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Expired unique keys at each feature level, and nodes that differ in them before level 10."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import commands as c

@@ -1,7 +1,5 @@
 """The rule for failed attempts (I62), for each way in which an attempt ends."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """Unique keys that outlast their jobs."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import operations as o

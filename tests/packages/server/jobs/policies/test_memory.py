@@ -1,7 +1,5 @@
 """The memory estimate, and the restrictions while memory is low."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import time

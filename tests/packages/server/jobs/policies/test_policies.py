@@ -1,7 +1,5 @@
 """Tube policies, with a test for each rule of the manual, and limits on their work."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import msgspec

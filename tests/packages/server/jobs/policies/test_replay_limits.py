@@ -1,7 +1,5 @@
 """A replay into a tube with a size limit."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import operations as o

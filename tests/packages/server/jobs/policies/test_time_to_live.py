@@ -1,7 +1,5 @@
 """No job starts after its time to live, unless the tube would discard a job with attempts left."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """A state machine with a named worker, and jobs in each state."""
 
-from __future__ import annotations
-
 from raftd.protocol.schema import commands as c
 from raftd.protocol.schema import operations as o
 from raftd.protocol.schema import replies as r

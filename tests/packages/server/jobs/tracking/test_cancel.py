@@ -1,7 +1,5 @@
 """Cancelling a job in each state, and every way in which a cancelled attempt can end."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import commands as c

@@ -1,7 +1,5 @@
 """Each way in which a job can leave the queue is documented, counted, and has an outcome."""
 
-from __future__ import annotations
-
 import re
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Headers, progress and the history of failures, also in snapshots."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

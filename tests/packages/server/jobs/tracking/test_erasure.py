@@ -1,7 +1,5 @@
 """An erasure removes all that belongs to the selected jobs, and nothing else."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

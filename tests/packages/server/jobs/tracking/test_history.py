@@ -1,7 +1,5 @@
 """The records of finished jobs, and the time to live of dead jobs."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """The outcome that a wait finds, for every way in which a job can end."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import commands as c

@@ -1,7 +1,5 @@
 """Test the result links of jobs, and the operation that stores a result record."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import commands as c

@@ -1,7 +1,5 @@
 """The selection of jobs in the steps of a search."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.common.limits import MAX_SEARCHED_BYTES, MAX_SEARCHED_JOBS

@@ -1,7 +1,5 @@
 """Time limits of attempts."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import commands as c

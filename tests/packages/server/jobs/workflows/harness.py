@@ -1,7 +1,5 @@
 """A state machine for tests of groups, parents and atomic steps."""
 
-from __future__ import annotations
-
 from raftd.common.limits import ENDLESS_PAUSE_MS
 from raftd.protocol.schema import operations as o
 from raftd.protocol.schema import replies as r

@@ -1,7 +1,5 @@
 """The worst cases of groups and parents for the work budget, and the cost for plain jobs."""
 
-from __future__ import annotations
-
 from raftd.protocol.schema import commands as c
 from raftd.protocol.schema import operations as o
 from raftd.protocol.schema.policy import Policy, PolicyChange

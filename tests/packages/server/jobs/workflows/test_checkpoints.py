@@ -1,7 +1,5 @@
 """Checkpoints, signals and suspended jobs, and how they meet each other feature of the queue."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.common.limits import MAX_CHECKPOINTS_LISTED, MAX_JOURNAL_BYTES

@@ -1,7 +1,5 @@
 """Jobs that are cancelled after their steps have begun."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import commands as c

@@ -1,7 +1,5 @@
 """Fairness, limits and order of groups."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import commands as c

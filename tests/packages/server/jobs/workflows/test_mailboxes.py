@@ -1,7 +1,5 @@
 """Mailboxes, the signals that a successor inherits, and the values of steps that clients read."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.common.limits import MAX_CHECKPOINTS_LISTED, MAX_JOURNAL_BYTES

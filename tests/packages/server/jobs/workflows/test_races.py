@@ -1,7 +1,5 @@
 """Jobs with several waits or failed tries, and what the cluster tells their workers."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import operations as o

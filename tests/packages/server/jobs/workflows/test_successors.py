@@ -1,7 +1,5 @@
 """Finishing a job with its successors, replacing a job, and the permissions of workflows."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import commands as c

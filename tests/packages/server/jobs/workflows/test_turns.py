@@ -1,7 +1,5 @@
 """Tubes that take turns, retries that share the time, and steps that lack room."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import commands as c

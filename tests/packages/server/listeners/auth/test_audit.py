@@ -1,7 +1,5 @@
 """The audit log distinguishes requests that the cluster has refused."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Delays after failed logins, and the queue of passwords to hash."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

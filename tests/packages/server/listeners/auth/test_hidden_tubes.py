@@ -1,7 +1,5 @@
 """Names of tubes that a user cannot read are omitted from other tubes and jobs."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

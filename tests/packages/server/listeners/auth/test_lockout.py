@@ -1,7 +1,5 @@
 """No change to users locks out the last operator, unless it is forced."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

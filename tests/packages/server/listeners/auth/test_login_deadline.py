@@ -1,7 +1,5 @@
 """Unauthenticated connections are closed after a timeout, or earlier for new connections."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.server.listeners.client_limits import LOGIN_TIMEOUT_S, ConnectionLimiter

@@ -1,7 +1,5 @@
 """Clients with a node certificate: only members have the permissions of a node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

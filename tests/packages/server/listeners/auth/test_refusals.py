@@ -1,7 +1,5 @@
 """Log lines and metrics of refused clients."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

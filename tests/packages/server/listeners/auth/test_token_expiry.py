@@ -1,7 +1,5 @@
 """Expired and revoked tokens on a cluster without other traffic."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.common.passwords import hash_token

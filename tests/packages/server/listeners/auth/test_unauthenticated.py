@@ -1,7 +1,5 @@
 """Unauthenticated clients of a cluster with users cannot change anything or use many resources."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The settings, certificates and DNS lookups of automatic membership."""
 
-from __future__ import annotations
-
 import socket
 from types import SimpleNamespace
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """The checks that a node performs before it joins a cluster."""
 
-from __future__ import annotations
-
 import socket
 from types import SimpleNamespace
 

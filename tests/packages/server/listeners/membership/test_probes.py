@@ -1,7 +1,5 @@
 """Connections to the members that do not dial this node."""
 
-from __future__ import annotations
-
 from random import Random
 from types import SimpleNamespace
 

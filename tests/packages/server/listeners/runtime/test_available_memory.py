@@ -1,7 +1,5 @@
 """The default memory limit."""
 
-from __future__ import annotations
-
 import platform
 import resource
 import subprocess

@@ -1,7 +1,5 @@
 """The disk thread runs long tasks; the reactor thread runs short writes to a fast disk."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

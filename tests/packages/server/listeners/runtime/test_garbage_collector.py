@@ -1,8 +1,6 @@
 """The collector does not traverse large queues, so closed connections must not be in reference
 cycles."""
 
-from __future__ import annotations
-
 import gc
 import platform
 import resource

@@ -1,7 +1,5 @@
 """Log lines are escaped, so that their values cannot control a terminal or forge other lines."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The reactor of a node, which runs calls after all events of a poll."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from functools import partial

@@ -1,7 +1,5 @@
 """Forked child processes that write snapshots."""
 
-from __future__ import annotations
-
 import os
 import platform
 import select

@@ -1,7 +1,5 @@
 """Simulated clusters whose body files are small."""
 
-from __future__ import annotations
-
 from random import Random
 
 import msgspec

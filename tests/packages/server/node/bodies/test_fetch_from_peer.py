@@ -1,7 +1,5 @@
 """A node repairs its damaged body files with the copies of other nodes."""
 
-from __future__ import annotations
-
 import errno
 from zlib import crc32
 

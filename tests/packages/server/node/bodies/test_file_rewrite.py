@@ -1,7 +1,5 @@
 """Unused body files are removed, and mostly unused files are rewritten."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.server.node.snapshots import timing

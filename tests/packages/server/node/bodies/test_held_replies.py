@@ -1,7 +1,5 @@
 """Replies wait for their bodies, in order."""
 
-from __future__ import annotations
-
 from raftd.protocol.schema import commands as c
 from raftd.protocol.schema import replies as r
 from raftd.server.jobs import queries

@@ -1,7 +1,5 @@
 """A full follower gives up body files only if the leader is known to have all jobs (I60)."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """A node finds damage in a backlog that no client reads."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.server.node.bodies.scrub import ScrubReport

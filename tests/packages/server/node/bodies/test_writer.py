@@ -1,7 +1,5 @@
 """Large bodies leave the memory for body files."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.lab.sim.cluster import SimCluster

@@ -1,7 +1,5 @@
 """Occurrences of schedules, including both daylight saving transitions."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from zoneinfo import ZoneInfo
 

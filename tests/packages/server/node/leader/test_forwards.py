@@ -1,7 +1,5 @@
 """The leader proposes forwarded batches in groups, and each only once."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.common.limits import LIMITS, TICK_MS

@@ -1,7 +1,5 @@
 """The cluster rejects puts at the smallest memory limit of its members."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from raftd.lab.sim.cluster import SimCluster

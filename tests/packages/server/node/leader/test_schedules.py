@@ -1,7 +1,5 @@
 """The leader puts due occurrences once, despite failures, and missed ones as configured."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

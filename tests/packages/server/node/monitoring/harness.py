@@ -1,7 +1,5 @@
 """A state machine with time series."""
 
-from __future__ import annotations
-
 from raftd.common.histogram import LATENCIES, Histogram
 from raftd.protocol.schema import commands as c
 from raftd.protocol.schema import operations

@@ -1,7 +1,5 @@
 """A node is ready only while it keeps up with the leader."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """A node forgets the errors of erased jobs, even if it has missed the erasure."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import msgpack
 

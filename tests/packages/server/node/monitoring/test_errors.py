@@ -1,7 +1,5 @@
 """Failures grouped by the kind of their error."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.protocol.schema import commands as c

@@ -1,7 +1,5 @@
 """The failures, waiting and running times of tubes, for workloads in which they are known."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from math import ceil
 from random import Random

@@ -1,7 +1,5 @@
 """Recent job events of a node."""
 
-from __future__ import annotations
-
 import gc
 
 import pytest

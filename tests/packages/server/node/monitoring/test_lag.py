@@ -1,7 +1,5 @@
 """A node that cannot keep up disconnects its clients. If all nodes are slow, none does."""
 
-from __future__ import annotations
-
 from functools import partial
 from types import SimpleNamespace
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Requests for the status of other members."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The memory and the pauses of the observations with 20,000 active tubes."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import time

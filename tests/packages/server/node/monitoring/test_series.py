@@ -1,7 +1,5 @@
 """Time series of a node."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.common.histogram import quantile

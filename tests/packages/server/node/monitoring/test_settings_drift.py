@@ -1,7 +1,5 @@
 """A node whose configuration differs from that of the others."""
 
-from __future__ import annotations
-
 import msgspec
 
 from raftd.common.limits import MAX_JOB_BYTES, SESSION_TIMEOUT_MS

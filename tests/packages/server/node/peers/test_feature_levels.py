@@ -1,7 +1,5 @@
 """Rolling upgrades: a feature is used when all members support it. Then older nodes are refused."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Peers refuse a node whose disk was rolled back or cloned."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

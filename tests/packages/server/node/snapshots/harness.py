@@ -1,7 +1,5 @@
 """Backups of simulated nodes."""
 
-from __future__ import annotations
-
 from raftd.common.limits import LIMITS, Limits
 from raftd.lab.sim.cluster import SimCluster
 from raftd.raft.messages import Snapshot

@@ -1,7 +1,5 @@
 """Consistent backups of a running node."""
 
-from __future__ import annotations
-
 from zlib import crc32
 
 from raftd.common.limits import Limits

@@ -1,7 +1,5 @@
 """A running node replaces a damaged snapshot or segment, whichever read finds it."""
 
-from __future__ import annotations
-
 from raftd.common.errors import CorruptionError
 from raftd.common.limits import Limits
 from raftd.lab.sim.cluster import SimCluster

@@ -1,7 +1,5 @@
 """Body files are read without their dead space, but with their checksum."""
 
-from __future__ import annotations
-
 from random import Random
 from zlib import crc32
 

@@ -1,7 +1,5 @@
 """Low disk space: the cluster rejects puts before a disk is full, and all other commands work."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

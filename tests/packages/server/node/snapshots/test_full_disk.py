@@ -1,7 +1,5 @@
 """Full disks: a node stops storing entries in time, stays up, and catches up automatically."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """A follower receives a snapshot with body files."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """A vacuum removes the deleted jobs from all files of a node, or reports why it cannot."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.packages.server.node.bodies.harness import (

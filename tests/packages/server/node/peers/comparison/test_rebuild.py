@@ -1,7 +1,5 @@
 """Nodes whose states are changed by force."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """The conclusions that node 1 draws from hashes."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftd.server.node.peers.comparison.verdict import find_verdict
