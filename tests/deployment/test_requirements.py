@@ -1,6 +1,6 @@
 """The versions of dependencies that `pyproject.toml` allows, and those that CI and the image use.
 
-`.ci/run compatibility` tests the oldest.
+`.ci/run compatibility` tests the oldest frameworks.
 """
 
 import re
@@ -24,7 +24,6 @@ EXTRAS = SETTINGS["project"]["optional-dependencies"]
         ("celery", "celery", "5.3.6"),
         ("dramatiq", "dramatiq", "1.17"),
         ("taskiq", "taskiq", "0.12.6"),
-        ("taskiq", "Twisted", "24.11"),
         ("django", "Django", "5.2"),
     ],
 )
