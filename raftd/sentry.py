@@ -8,12 +8,13 @@ Sentry's SDK.
 
 import asyncio
 from contextlib import AbstractContextManager, ExitStack
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import sentry_sdk
 from sentry_sdk.integrations import Integration
 from sentry_sdk.scope import add_global_event_processor
 from sentry_sdk.utils import capture_internal_exceptions, event_from_exception
+lazy from sentry_sdk.types import Event, Hint
 
 from raftd.client import Job, internal
 from raftd.client.brokers.death_log import Failure
@@ -23,9 +24,6 @@ from raftd.work import Bury, Retry, Snooze
 from raftd.work.integrations import tracker
 from raftd.work.outcome import FunctionAttempt
 from raftd.work.runners.interruption import JobInterrupted
-
-if TYPE_CHECKING:
-    from sentry_sdk.types import Event, Hint
 
 __all__ = ["RaftdIntegration"]
 

@@ -13,10 +13,8 @@ import atexit
 import socket
 import struct
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from celery.worker.consumer import Consumer
+lazy from celery.worker.consumer import Consumer
 
 #: Minimum running time of a task in seconds. With shorter tasks, CPU time limits the worker, and
 #: an announcement would add to it.

@@ -10,7 +10,6 @@ import os
 from collections.abc import Callable
 from functools import partial, wraps
 from operator import attrgetter
-from typing import TYPE_CHECKING
 from weakref import ref
 
 from celery import signals
@@ -19,6 +18,8 @@ from celery.concurrency import ALIASES, prefork
 from celery.exceptions import WorkerShutdown
 from celery.worker.request import Request
 from kombu import Message
+lazy from celery.worker import WorkController
+lazy from celery.worker.consumer import Consumer
 
 from raftd.celery import early_jobs
 from raftd.celery.pools import correct_pool, find_size
@@ -40,10 +41,6 @@ from raftd.client.brokers.support import (
     supervising_pids,
 )
 from raftd.client.brokers.versions import describe_mismatch
-
-if TYPE_CHECKING:
-    from celery.worker import WorkController
-    from celery.worker.consumer import Consumer
 
 log = logging.getLogger("raftd.celery")
 

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from msgspec.structs import replace
 
@@ -40,9 +40,7 @@ from raftd.protocol.schema.policy import backoff_ms as backoff_ms
 from raftd.protocol.schema.search import Search
 from raftd.protocol.wire import declarations as declarations
 from raftd.protocol.wire import policy_document as policy_document
-
-if TYPE_CHECKING:
-    from raftd.client import AsyncClient, AsyncJob, Client
+lazy from raftd.client import AsyncClient, AsyncJob, Client
 
 #: A value that differs for all sessions of all clients, even if a restored cluster reuses a number.
 SessionKey = tuple[bytes, int]

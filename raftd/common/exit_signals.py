@@ -8,6 +8,7 @@ import signal
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 _HANGUP = getattr(signal, "SIGHUP", None)  # Windows has no SIGHUP
 #: The termination signals. SIGHUP stays ignored in a process that `nohup` has started.
@@ -38,7 +39,7 @@ def exit_on_signals() -> None:
     sys.unraisablehook = _raise_again
 
 
-def _raise_again(unraisable: sys.UnraisableHookArgs) -> None:
+def _raise_again(unraisable: Any) -> None:
     """Re-raise SystemExit after a short delay if Python swallowed it.
 
     Python ignores exceptions in destructors and garbage collector callbacks.

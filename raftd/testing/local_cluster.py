@@ -234,7 +234,7 @@ class LocalCluster:
         with exit_signals.delay_signals():
             self.running.pop(node).kill()
 
-    def signal(self, node: int, number: signal.Signals) -> None:
+    def signal(self, node: int, number: int) -> None:
         """Send a signal to a node. Do nothing if the node is not running."""
         if node in self.running:
             self.running[node].process.send_signal(number)

@@ -1,7 +1,6 @@
 """`raftd backup`: write a backup of a running cluster or of a stopped node."""
 
 import os
-from typing import TYPE_CHECKING
 
 import click
 
@@ -11,9 +10,7 @@ from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.output import progress_bar
 from raftd.common.diagnostics import warn
 from raftd.common.errors import CommandRefused
-
-if TYPE_CHECKING:
-    from raftd.server.backups.rotation import Backup
+lazy from raftd.server.backups.rotation import Backup
 
 #: The exit status after a backup of a running cluster that lacks jobs.
 _INCOMPLETE_STATUS = 3

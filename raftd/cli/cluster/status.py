@@ -4,10 +4,11 @@ import re
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 import click
 import msgspec
+lazy from rich.console import RenderableType
 
 from raftd.cli.cluster.attention import describe_concerns
 from raftd.cli.support.argument_types import parse_endpoint
@@ -30,9 +31,6 @@ from raftd.protocol.connection.url import DEFAULT_PORT, HostPort
 from raftd.protocol.schema.levels import TOO_OLD
 from raftd.protocol.wire import client as w
 from raftd.raft.membership import format_nodes
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
 
 _LEFT_ALIGNED = ("client listener", "role", "version")
 #: Columns to drop on a narrow terminal, in order.

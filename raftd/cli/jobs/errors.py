@@ -1,7 +1,5 @@
 """`raftd errors`: the kinds of errors in a tube, and the dead jobs of one kind."""
 
-from typing import TYPE_CHECKING
-
 import click
 from msgspec.structs import asdict
 
@@ -17,9 +15,7 @@ from raftd.cli.support.output import (
 )
 from raftd.common.errors import CommandRefused
 from raftd.common.reporting import printable
-
-if TYPE_CHECKING:
-    from raftd.client import ErrorStats
+lazy from raftd.client import ErrorStats
 
 _TIME_FORMAT = "%Y-%m-%d %H:%M:%S"
 

@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, get_args
+from typing import Any, get_args
 
 import click
 
@@ -27,9 +27,7 @@ from raftd.common.errors import CommandRefused, ConfigError, RaftdError, describ
 from raftd.common.limits import MAX_REPLAY_JOBS
 from raftd.common.reporting import format_command
 from raftd.protocol.schema.search import SearchOutcome, SearchState
-
-if TYPE_CHECKING:
-    from raftd.client import Client, JobInfo
+lazy from raftd.client import Client, JobInfo
 
 #: Default number of rows in the table of jobs.
 _TABLE_ROWS = 100

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import groupby
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import click
 
@@ -22,9 +22,7 @@ from raftd.protocol.wire.client import (
 )
 from raftd.protocol.wire.client import JobInfo as WireJobInfo
 from raftd.protocol.wire.timeline import TimelineRow, build_timeline, to_timeline_request
-
-if TYPE_CHECKING:
-    from raftd.client import JobInfo
+lazy from raftd.client import JobInfo
 
 #: Descriptions of the kinds of events whose names do not explain them.
 _EVENT_TEXTS = {

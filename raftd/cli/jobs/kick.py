@@ -1,7 +1,7 @@
 """`raftd kick`: make buried or delayed jobs ready."""
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import click
 
@@ -13,9 +13,7 @@ from raftd.client.errors import NotAuthorized, NotFound
 from raftd.common.errors import CommandRefused
 from raftd.common.reporting import format_command, printable
 from raftd.protocol.schema.checkpoint_names import ERROR
-
-if TYPE_CHECKING:
-    from raftd.client import Client, JobInfo
+lazy from raftd.client import Client, JobInfo
 
 #: Jobs per kick request. Nodes allow up to 4,096.
 _JOBS_PER_KICK = 1_000

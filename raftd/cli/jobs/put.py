@@ -4,7 +4,7 @@ import os
 import stat
 import sys
 from collections.abc import Iterable, Iterator
-from typing import IO, TYPE_CHECKING, Any, BinaryIO, Literal, cast
+from typing import IO, Any, BinaryIO, Literal, cast
 
 import click
 
@@ -20,9 +20,7 @@ from raftd.common.errors import CommandRefused, RaftdError
 from raftd.common.limits import MAX_PUT_BYTES
 from raftd.common.number_options import SECONDS, Number
 from raftd.common.textfile import find_encoding_problem, read_raw_lines
-
-if TYPE_CHECKING:
-    from raftd.client.blocking import Client
+lazy from raftd.client.blocking import Client
 
 #: Maximum number of lines and bytes per put. Several such puts fit in one batch.
 _LINES_PER_PUT = 500

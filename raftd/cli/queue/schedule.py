@@ -1,7 +1,7 @@
 """`raftd schedule`: schedules, which put jobs automatically (docs/applications/schedules.md)."""
 
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 import msgspec
@@ -24,9 +24,7 @@ from raftd.client.errors import NotFound
 from raftd.common.number_options import Number
 from raftd.common.reporting import format_exact_seconds
 from raftd.protocol.wire.schedule_document import ScheduleDocument
-
-if TYPE_CHECKING:
-    from raftd.client import ScheduleInfo
+lazy from raftd.client import ScheduleInfo
 
 
 @click.group()

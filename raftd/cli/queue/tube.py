@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import click
 import msgspec
@@ -29,9 +29,7 @@ from raftd.protocol.wire.policy_document import (
     to_policy,
 )
 from raftd.protocol.wire.tube_names import TUBE_NAME, is_tube_name
-
-if TYPE_CHECKING:
-    from raftd.client import GroupStats, Stats, TubePolicy
+lazy from raftd.client import GroupStats, Stats, TubePolicy
 
 #: Policies by tube. None removes a policy.
 _Documents = dict[str, PolicyDocument | None]

@@ -1,7 +1,5 @@
 """`raftd workers`: list the workers, or end the session of a worker."""
 
-from typing import TYPE_CHECKING
-
 import click
 
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
@@ -10,9 +8,7 @@ from raftd.cli.support.times import format_span
 from raftd.common.errors import CommandRefused
 from raftd.common.reporting import printable
 from raftd.protocol.schema.worker_ids import parse_worker_id
-
-if TYPE_CHECKING:
-    from raftd.client import WorkerInfo
+lazy from raftd.client import WorkerInfo
 
 _HEADINGS = ("id", "name", "user", "node", "state", "jobs", "oldest", "running", "tubes")
 

@@ -6,7 +6,6 @@ import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from raftd.cli.security.access_requests import read_audit_log
 from raftd.cli.security.issued_secret import DEFAULT_TOKEN, issue_token
@@ -18,9 +17,7 @@ from raftd.protocol.connection.credentials import CredentialFiles
 from raftd.protocol.connection.tls import TlsFiles
 from raftd.protocol.schema.users import AddToken, Change
 from raftd.protocol.wire.client import Members, MembersRequest
-
-if TYPE_CHECKING:
-    from raftd.server.pki.authority import CertifiedKey
+lazy from raftd.server.pki.authority import CertifiedKey
 
 #: Default lifetime of a certificate in days.
 CERTIFICATE_DAYS = 365

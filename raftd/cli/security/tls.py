@@ -4,9 +4,9 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from itertools import combinations
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
+lazy from cryptography.x509 import Certificate
 
 from raftd.cli.security.client_files import (
     CERTIFICATE_DAYS,
@@ -20,13 +20,9 @@ from raftd.common.errors import CommandRefused, ConfigError, RaftdError
 from raftd.common.limits import CERTIFICATE_WARNING_DAYS
 from raftd.common.reporting import format_command
 from raftd.protocol.connection.url import parse_addresses
-
-if TYPE_CHECKING:
-    from cryptography.x509 import Certificate
-
-    from raftd.server.config import Config, Tls
-    from raftd.server.pki.authority import CertifiedKey
-    from raftd.server.pki.certificate_loader import Certificates
+lazy from raftd.server.config import Config, Tls
+lazy from raftd.server.pki.authority import CertifiedKey
+lazy from raftd.server.pki.certificate_loader import Certificates
 
 _DAYS = click.option(
     "--days",
@@ -320,7 +316,6 @@ def check(config: str, warn: int) -> None:
     """
     from raftd.server.config import load
     from raftd.server.pki.authority import find_certificates
-    from raftd.server.pki.certificate_loader import Certificates
     from raftd.server.pki.identity import find_uris
     from raftd.server.pki.pem import read_crls
     from raftd.server.pki.revocations import Revocations, identify

@@ -9,7 +9,7 @@ import os
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress
 from functools import cached_property, wraps
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 from urllib.parse import urlencode
 
 import click
@@ -32,9 +32,7 @@ from raftd.protocol.connection.url import (
 from raftd.protocol.connection.url_parameters import SCHEME, SECURE_SCHEME, parse_parameters
 from raftd.protocol.wire.client import Failed, Request
 from raftd.raft.admin_results import AdminOutcome
-
-if TYPE_CHECKING:
-    from raftd.client.blocking import Client
+lazy from raftd.client.blocking import Client
 
 _TIMEOUT_S = 15.0
 #: Maximum time in seconds to check whether a node is reachable.
@@ -130,8 +128,6 @@ class ClusterClient(ExitStack):
     @cached_property
     def client(self) -> Client:
         """The client for queue operations, which fails over to other nodes."""
-        from raftd.client.blocking import Client
-
         # Fail early if no node is reachable: the client would retry until it times out.
         with self.connect(min(self.timeout_s, _PROBE_TIMEOUT_S)):
             pass

@@ -1,15 +1,12 @@
 """The options that select a node's data directory."""
 
 from functools import wraps
-from typing import TYPE_CHECKING
 
 import click
 
 from raftd.cli.support.argument_types import Callback, combine_options
 from raftd.common.errors import ConfigError
-
-if TYPE_CHECKING:
-    from raftd.server.storage.filesystem import FileSystem
+lazy from raftd.server.storage.filesystem import FileSystem
 
 #: The options that select a node's data directory, as in `raftd serve`.
 directory_options = combine_options(

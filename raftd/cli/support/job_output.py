@@ -4,7 +4,7 @@ import math
 import sys
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 from msgspec.structs import asdict
@@ -15,9 +15,7 @@ from raftd.common.limits import ENDLESS_PAUSE_MS, MIN_ENDLESS_PAUSE_MS
 from raftd.common.reporting import format_command, format_exact_seconds
 from raftd.protocol.schema.checkpoint_names import DEADLINE
 from raftd.protocol.schema.tube_purposes import find_purpose
-
-if TYPE_CHECKING:
-    from raftd.client import Children, JobInfo, Stats
+lazy from raftd.client import Children, JobInfo, Stats
 
 #: The names in JSON, which are those of the HTTP API, for the attributes of the Python client.
 _JSON_NAMES = {

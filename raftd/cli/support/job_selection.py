@@ -2,12 +2,10 @@
 
 from fnmatch import fnmatchcase
 from itertools import chain, takewhile
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raftd.protocol.schema.search import SearchState
-
-if TYPE_CHECKING:
-    from raftd.client import Client
+lazy from raftd.client import Client
 
 #: The conditions that a record cannot meet.
 _OF_EXISTING_JOBS = "origin", "parent", "error_kind"

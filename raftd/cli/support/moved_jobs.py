@@ -4,15 +4,12 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 import click
 
 from raftd.cli.support.output import progress_bar
 from raftd.common.diagnostics import warn
-
-if TYPE_CHECKING:
-    from raftd.cli.moving.tally import MoveTally
+lazy from raftd.cli.moving.tally import MoveTally
 
 #: Minimum time in seconds between the lines that replace a progress bar in a log.
 _LOG_INTERVAL_S = 5.0
@@ -24,8 +21,6 @@ def report_moved_jobs(verb: str, is_dry_run: bool, is_partial_kept: bool) -> Ite
 
     With `is_partial_kept`, the summary is also printed if the block fails after moving jobs.
     """
-    from raftd.cli.moving.tally import MoveTally
-
     is_terminal, logged, logged_s = sys.stderr.isatty(), 0, time.monotonic()
 
     def jobs_moved(done: int, total: int) -> None:

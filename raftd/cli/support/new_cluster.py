@@ -1,17 +1,14 @@
 """The first member of a cluster that `raftd restore` or `raftd recover` creates."""
 
 import shlex
-from typing import TYPE_CHECKING
 
 import click
 
 from raftd.common.addresses import format_address
 from raftd.common.reporting import format_command
 from raftd.raft.messages import MemberAddress
-
-if TYPE_CHECKING:
-    from raftd.server.config import Config
-    from raftd.server.storage.snapshots import Meta
+lazy from raftd.server.config import Config
+lazy from raftd.server.storage.snapshots import Meta
 
 
 def member_address(config: Config, node: int) -> MemberAddress:

@@ -3,17 +3,15 @@
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import click
 import msgspec
+lazy from rich.console import Console
+lazy from rich.table import Table
 
 from raftd.cli.support.argument_types import Decorator, combine_options
 from raftd.common.reporting import Progress, printable, printable_json
-
-if TYPE_CHECKING:
-    from rich.console import Console
-    from rich.table import Table
 
 #: Output width for pipes and files, large enough to prevent line wrapping.
 _PIPE_WIDTH = 10_000
@@ -100,8 +98,6 @@ def print_fields(fields: Mapping[str, object], min_width: int = 0) -> None:
 
 def create_console() -> Console:
     """Return a Rich console for standard output."""
-    from rich.console import Console
-
     console = Console(highlight=False)
     if not console.is_terminal:
         console.width = _PIPE_WIDTH
@@ -121,7 +117,6 @@ def build_table(
     between columns. With `has_rule`, the table has margins and a line below the headings.
     """
     from rich import box
-    from rich.table import Table
     from rich.text import Text
 
     table = (
@@ -155,7 +150,6 @@ def print_table(
 def progress_bar(label: str, in_bytes: bool = False) -> Iterator[Progress]:
     """Context manager that shows a progress bar on standard error if it is a terminal."""
     from rich import progress
-    from rich.console import Console
 
     console = Console(stderr=True)
     with progress.Progress(

@@ -11,14 +11,12 @@ from itertools import islice
 from math import inf
 from threading import TIMEOUT_MAX
 from time import monotonic
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from raftd.client import internal
 from raftd.client.calls.base import AwaitedJob, Call
 from raftd.client.errors import CONNECTION_ERRORS, RaftdError, TimedOut
-
-if TYPE_CHECKING:
-    from raftd.client import AsyncClient, Client
+lazy from raftd.client import AsyncClient, Client
 
 #: Number of calls that are sent at a time. Other threads share the client's limit on requests.
 BATCH_SIZE = 64

@@ -10,7 +10,6 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
 
 from raftd.client import internal
 from raftd.client.brokers.support import celery_worker_created, celery_worker_started
@@ -26,9 +25,7 @@ from raftd.client.errors import (
     NotFound,
     RaftdError,
 )
-
-if TYPE_CHECKING:
-    from raftd.client import Client
+lazy from raftd.client import Client
 
 log = logging.getLogger("raftd.client")
 

@@ -4,7 +4,6 @@ The policy of a tube that has none is empty. A policy that cannot be read is Non
 """
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
 from raftd.client import internal
@@ -12,9 +11,7 @@ from raftd.client.calls import tubes as tube_calls
 from raftd.client.drivers.base import Driver
 from raftd.client.errors import NotAuthorized, RaftdError
 from raftd.protocol.wire.policy_document import PolicyDocument, TubePolicy
-
-if TYPE_CHECKING:
-    from raftd.client import Client
+lazy from raftd.client import Client
 
 #: The tubes that each client does not read again, because the node logs each rejected request.
 _unreadable: WeakKeyDictionary[Driver, set[str]] = WeakKeyDictionary()

@@ -22,7 +22,7 @@ from functools import partial
 from itertools import islice
 from math import inf
 from time import monotonic
-from typing import TYPE_CHECKING, Unpack
+from typing import Unpack
 from uuid import uuid4
 
 from raftd.client import internal
@@ -47,9 +47,7 @@ from raftd.protocol.schema.tube_purposes import (
 )
 from raftd.protocol.wire.client import JobFound, Waited
 from raftd.protocol.wire.client import JobInfo as JobMessage
-
-if TYPE_CHECKING:
-    from raftd.client import AsyncClient, Client
+lazy from raftd.client import AsyncClient, Client
 
 #: Seconds between the reads of an unchanged value for which the cluster does not hold a wait.
 _POLL_S = 0.2

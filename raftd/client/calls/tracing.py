@@ -10,9 +10,9 @@ from collections.abc import Callable
 from functools import cache
 from importlib import import_module
 from types import ModuleType
-from typing import TYPE_CHECKING
 
 from msgspec.structs import asdict, replace
+lazy from opentelemetry.trace import Span, Tracer
 
 from raftd.client.calls.base import Call
 from raftd.client.errors import describe_error
@@ -21,9 +21,6 @@ from raftd.client.verdicts import Snooze
 from raftd.protocol.schema import operations
 from raftd.protocol.schema import replies as r
 from raftd.protocol.wire.validation import find_problem
-
-if TYPE_CHECKING:
-    from opentelemetry.trace import Span, Tracer
 
 #: The key of the job that is being processed, in OpenTelemetry's context.
 _CURRENT_JOB = "raftd-job"

@@ -9,7 +9,8 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy import ssl
 
 from raftd.common.system.polling import READ, WRITE, wait_until_ready
 from raftd.protocol.connection.url_parameters import (
@@ -18,10 +19,6 @@ from raftd.protocol.connection.url_parameters import (
     parse_parameters,
     without_secrets,
 )
-
-if TYPE_CHECKING:
-    import ssl
-
 
 _FORWARD_BYTES = 64 << 10
 #: Seconds to wait for a TCP connection. The kernel accepts it even if the node is busy.
@@ -41,8 +38,6 @@ class TlsFiles(NamedTuple):
 
     def context(self) -> ssl.SSLContext:
         """Return a new TLS context. Raises ValueError for unusable files."""
-        import ssl
-
         try:
             if self.ca is None:
                 # Slow, because it loads the system trust store.
@@ -160,8 +155,6 @@ def _forward(local: socket.socket, remote: socket.socket) -> None:
 @cache
 def _load_blocking_errors() -> tuple[type[OSError], ...]:
     """Return the errors of a call that would block. A finalizer at exit could not import them."""
-    import ssl
-
     return ssl.SSLWantReadError, ssl.SSLWantWriteError
 
 
@@ -187,8 +180,6 @@ class SecureSocket:
 
     def do_handshake(self) -> bool:
         """Continue the handshake and return whether it is complete. Raises OSError."""
-        import ssl
-
         try:
             self._socket.do_handshake()
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:

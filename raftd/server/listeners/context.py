@@ -4,19 +4,16 @@ import os
 import time
 from collections import Counter
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import raftd
 from raftd.common.limits import STOP_INTENT_S
 from raftd.protocol.wire.client import StopIntent
 from raftd.server.listeners.runtime.reactor import Pauses
-
-if TYPE_CHECKING:
-    from raftd.server.listeners.attention.concerns import Attention
-    from raftd.server.listeners.client_limits import ConnectionLimiter
-    from raftd.server.listeners.observation_service import ObservationService
-    from raftd.server.listeners.peer.protocol import PeerTransport
-    from raftd.server.pki.certificate_loader import Certificates
+lazy from raftd.server.listeners.attention.concerns import Attention
+lazy from raftd.server.listeners.client_limits import ConnectionLimiter
+lazy from raftd.server.listeners.observation_service import ObservationService
+lazy from raftd.server.listeners.peer.protocol import PeerTransport
+lazy from raftd.server.pki.certificate_loader import Certificates
 
 
 class Counters:

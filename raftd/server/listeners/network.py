@@ -1,7 +1,6 @@
 """A node's listening ports and outgoing connections, with TLS if it is configured."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from twisted.application import service
 from twisted.internet.endpoints import HostnameEndpoint
@@ -23,9 +22,7 @@ from raftd.server.listeners.runtime.sockets import (
     remove_stale_socket,
 )
 from raftd.server.pki.uris import is_node
-
-if TYPE_CHECKING:
-    from raftd.server.pki.certificate_loader import Certificates
+lazy from raftd.server.pki.certificate_loader import Certificates
 
 
 def find_address(config: Config, node: int) -> MemberAddress:
@@ -38,10 +35,6 @@ def load_certificates(config: Config, node: int) -> Certificates | None:
     """Return the node's certificates, or None without TLS. Raises ConfigError."""
     if config.tls is None:
         return None
-    from raftd.server.pki.certificate_loader import (
-        Certificates,  # nodes without TLS need no OpenSSL
-    )
-
     slot = config.find_slot(node)
     try:
         return Certificates(config.tls.for_node(slot), config.cluster, slot)

@@ -1,11 +1,10 @@
 """The hook through which an error tracker, such as `raftd.sentry`, observes a worker."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
-if TYPE_CHECKING:
-    from raftd.client import Job
-    from raftd.client.brokers.death_log import Failure
+lazy from raftd.client import Job
+lazy from raftd.client.brokers.death_log import Failure
 
 #: Receives the exception of a function, or None. It returns whether it has reported a failure.
 OnEnd = Callable[[BaseException | None], bool]

@@ -15,7 +15,7 @@ from contextlib import closing, contextmanager
 from functools import partial
 from itertools import cycle
 from math import inf
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 import click
 from msgspec.structs import replace
@@ -50,10 +50,8 @@ from raftd.work.startup.application import WorkerApplication
 from raftd.work.startup.lifespans import LIFESPAN_STATUS, Lifespan, Lifespans
 from raftd.work.startup.loading import Assignments, is_pattern, load_lifespan, load_program
 from raftd.work.tracebacks import sanitize_traceback
-
-if TYPE_CHECKING:  # Windows cannot import this module
-    from raftd.work.child_process import ChildProcess
-    from raftd.work.worker import JobWorker
+lazy from raftd.work.child_process import ChildProcess
+lazy from raftd.work.worker import JobWorker
 
 #: Seconds allowed for exit handlers if a stuck function can prevent a normal exit.
 _STUCK_EXIT_TIMEOUT_S = 3.0
@@ -201,7 +199,6 @@ def _run(
     # Import these modules after the functions, which can apply the patches of gevent.
     from raftd.work.commands.runner import CommandRunner
     from raftd.work.runners.tasks import run_loop
-    from raftd.work.worker import JobWorker
 
     for application in program.applications:
         application.url = options.url  # the puts of its tasks must reach the same cluster

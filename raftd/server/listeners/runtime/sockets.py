@@ -10,7 +10,7 @@ import select
 import socket
 import stat
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Protocol, TypeGuard
+from typing import Any, Protocol, TypeGuard
 
 from twisted.internet import tcp
 from twisted.internet.defer import Deferred
@@ -25,9 +25,7 @@ from raftd.common.system.sockets import (
     set_keepalive_times,
     set_send_timeout,
 )
-
-if TYPE_CHECKING:
-    from raftd.server.pki.identity import RemoteCertificate
+lazy from raftd.server.pki.identity import RemoteCertificate
 
 
 class SocketTransport(Protocol):
