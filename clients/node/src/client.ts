@@ -249,7 +249,7 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
     const { timeoutMs = 0, signal } = options;
     if (timeoutMs !== Infinity) check.duration("timeoutMs", timeoutMs);
     const [deadline, values] = [performance.now() + timeoutMs, [] as Value[]];
-    for (let after = check.integer("after", options.after ?? 0, -1, 2 ** 31); ; ) {
+    for (let after = check.integer("after", options.after ?? 0, -1, 2 ** 31); ;) {
       const request = protocol.stepValues(check.jobId(id), check.stepName(name), after);
       const found = await this.#call(request, signal);
       for (const body of found.values) values.push(decode(body) as Value);
@@ -350,7 +350,7 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
     let [done, isDenied, deadline] = [0, false, 0];
     for (;;) {
       let running = 0;
-      for (let after: number | null = 0; after !== null; ) {
+      for (let after: number | null = 0; after !== null;) {
         const step: protocol.Erased = await this.#call(protocol.erase(pattern, headers, after));
         [done, running, after] = [done + step.done, running + step.running, step.after];
         isDenied ||= step.isDenied;
@@ -508,7 +508,7 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
     start: Position,
     read: (after: Position) => Request<Page<Item, Position>>,
   ): AsyncGenerator<Item> {
-    for (let after: Position | null = start; after !== null; ) {
+    for (let after: Position | null = start; after !== null;) {
       const [items, next]: Page<Item, Position> = await this.#call(read(after));
       yield* items;
       after = next;

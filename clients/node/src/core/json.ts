@@ -119,7 +119,7 @@ function isInstance(value: object): boolean {
 /** Return whether an instance has methods or getters, but no field that JSON would write. */
 function hasOnlyHiddenState(instance: object): boolean {
   if (Object.values(instance).some((field) => typeof field !== "function")) return false;
-  for (let each = instance; isInstance(each); ) {
+  for (let each = instance; isInstance(each);) {
     each = Object.getPrototypeOf(each);
     if (Reflect.ownKeys(each).some((key) => key !== "constructor")) return true;
   }

@@ -51,7 +51,7 @@ export class Store {
   }
 
   async #readRest(): Promise<void> {
-    for (let after: number | null = this.journal.checkpoints.stored.length; after !== null; ) {
+    for (let after: number | null = this.journal.checkpoints.stored.length; after !== null;) {
       const request = protocol.checkpoints(this.host.reservation.id, after, false);
       const [page, next] = await this.send(request);
       for (const { name, ageMs, body } of page) {
