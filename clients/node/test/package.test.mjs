@@ -2,13 +2,12 @@ import assert from "node:assert/strict";
 import fs from "node:fs";
 import path from "node:path";
 import { after, test } from "node:test";
-import { fileURLToPath } from "node:url";
 import { Cluster, collect, run, startProgram, until } from "./cluster.mjs";
 
 const cluster = await Cluster.start();
 after(() => cluster.stop());
 
-const root = fileURLToPath(new URL("..", import.meta.url));
+const root = path.dirname(import.meta.dirname);
 const read = (name) => fs.readFileSync(path.resolve(root, name), "utf8");
 const guide = read("../../docs/applications/nodejs.md");
 const project = path.join(cluster.directory, "project");
@@ -47,7 +46,7 @@ test("the guide's examples compile strictly and run, in both module systems", as
   }
   write("types.mts", read("test/types.mts"));
   const typeRoots = [path.join(root, "node_modules/@types")];
-  const options = { strict: true, module: "node16", target: "es2022", lib: ["esnext"], typeRoots };
+  const options = { strict: true, module: "nodenext", lib: ["esnext"], types: ["node"], typeRoots };
   const forNest = { experimentalDecorators: true, emitDecoratorMetadata: true };
   const compilerOptions = { ...options, ...forNest, skipDefaultLibCheck: true };
   write("tsconfig.json", JSON.stringify({ compilerOptions }));
