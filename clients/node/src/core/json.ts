@@ -5,14 +5,10 @@
  * decides whether a value is *ordinary*, and only other values take the slow path.
  */
 
-import { randomUUID } from "node:crypto";
 import { types } from "node:util";
 
 /** Deeper values take the slow path, which also reports a cycle. */
 const MAX_ORDINARY_DEPTH = 64;
-/** Precedes a number that is written as a string first. Node.js 20 has no `JSON.rawJSON`. */
-const MARK = randomUUID();
-const MARKED_NUMBER = new RegExp(`"${MARK}([^"]+)"`, "g");
 /**
  * A string, which is matched only to skip it, or an integer that may be unsafe. A group that is
  * repeated for each escape sequence would overflow the stack in a large body.
@@ -34,6 +30,7 @@ export function stringify(value: unknown, name: string): string {
 export function parse(json: string): unknown {
   const rounded: unknown = JSON.parse(json);
   if (isOrdinary(rounded, 0)) return rounded;
+  // A reviver could read the `source` of each number, but takes up to 70% longer than this.
   const quoted = json.replace(STRING_OR_LONG_INTEGER, (token, integer) =>
     integer && !Number.isSafeInteger(Number(integer)) ? `"${integer}"` : token,
   );
@@ -72,7 +69,6 @@ function isOrdinary(value: unknown, depth: number): boolean {
 
 function stringifyChecked(root: unknown, name: string): string | undefined {
   const levels: Level[] = [];
-  let hasMarks = false;
 
   function replace(this: Container, key: string, converted: unknown): unknown {
     while (levels.length && levels.at(-1)?.value !== this) levels.pop();
@@ -87,13 +83,11 @@ function stringifyChecked(root: unknown, name: string): string | undefined {
     if (typeof value === "object") levels.push({ key, value });
     const isLarge = typeof value === "number" && Math.abs(value) > Number.MAX_SAFE_INTEGER;
     if (!isLarge && typeof value !== "bigint") return converted;
-    hasMarks = true;
     // Without an exponent, a large number would be read as an integer, with other last digits.
-    return MARK + (isLarge ? value.toExponential() : value);
+    return JSON.rawJSON(isLarge ? value.toExponential() : String(value));
   }
 
-  const json = JSON.stringify(root, replace);
-  return hasMarks ? json.replace(MARKED_NUMBER, "$1") : json;
+  return JSON.stringify(root, replace);
 }
 
 /** Return the remedy if JSON would lose a value itself, regardless of its members. */
