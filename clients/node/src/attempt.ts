@@ -108,9 +108,9 @@ export class Attempt implements JobContext, RunnerHost {
     readonly reservation: Reservation,
   ) {
     this.#job = new Job(this);
-    this.done = new Promise<Ending>((end) => {
-      this.#end = end;
-    }).then((ending) => this.#finish(ending));
+    const { promise, resolve } = Promise.withResolvers<Ending>();
+    this.#end = resolve;
+    this.done = promise.then((ending) => this.#finish(ending));
   }
 
   get signal(): AbortSignal {

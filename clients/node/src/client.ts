@@ -519,15 +519,12 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
     if (this.#closed) throw closedError();
     if (signal) check.checkSignal(signal);
     throwIfAborted(signal);
-    let cancel = () => {};
-    let interrupt = () => {};
-    const reply = new Promise<T | RaftdError>((resolve) => {
-      cancel = this.#driver.session.submit(request, resolve, timeout);
-      interrupt = () => {
-        cancel();
-        resolve(closedError());
-      };
-    });
+    const { promise: reply, resolve } = Promise.withResolvers<T | RaftdError>();
+    const cancel = this.#driver.session.submit(request, resolve, timeout);
+    const interrupt = () => {
+      cancel();
+      resolve(closedError());
+    };
     const release = this.#driver.hold();
     this.#calls.set(reply, request.kind === "wait" ? interrupt : undefined);
     signal?.addEventListener("abort", interrupt);

@@ -62,8 +62,8 @@ export class Worker<J = Job, Result = unknown> extends EventEmitter<WorkerEvents
   readonly #logger: Logger;
   /** Runs a function in the context of `work`, instead of that of the call that has connected. */
   readonly #inOwnContext = AsyncLocalStorage.snapshot();
-  #resolveReady = () => {};
-  #resolveDone = () => {};
+  readonly #ready = Promise.withResolvers<void>();
+  readonly #stopped = Promise.withResolvers<void>();
   #released: Promise<void> | undefined;
 
   /** @internal */
@@ -88,7 +88,7 @@ export class Worker<J = Job, Result = unknown> extends EventEmitter<WorkerEvents
       driver.findSession(tubes.length),
       { tubes, concurrency, prefetch },
       {
-        subscribed: () => this.#resolveReady(),
+        subscribed: () => this.#ready.resolve(),
         start: (reservation) =>
           this.#inOwnContext(() => this.#start(new Attempt(host, reservation))),
         abort: (reservation, reason) => this.#attempts.get(reservation)?.abort(reason),
@@ -110,12 +110,8 @@ export class Worker<J = Job, Result = unknown> extends EventEmitter<WorkerEvents
       },
       error: (error) => this.#reportError(error),
     };
-    this.ready = new Promise((resolve) => {
-      this.#resolveReady = resolve;
-    });
-    this.done = new Promise<void>((resolve) => {
-      this.#resolveDone = resolve;
-    }).then(driver.hold());
+    this.ready = this.#ready.promise;
+    this.done = this.#stopped.promise.then(driver.hold());
   }
 
   /** The number of jobs that run at the same time. Lowering it lets the running jobs finish. */
@@ -153,8 +149,8 @@ export class Worker<J = Job, Result = unknown> extends EventEmitter<WorkerEvents
       this.#reportError(new OutcomeUnknown(`job ${id}: ${problem}`));
     }
     this.#attempts.clear();
-    this.#resolveReady();
-    this.#resolveDone();
+    this.#ready.resolve();
+    this.#stopped.resolve();
     await this.done;
   }
 
@@ -175,10 +171,8 @@ export class Worker<J = Job, Result = unknown> extends EventEmitter<WorkerEvents
 
   /** Wait for `event`, but at most for `timeoutMs`, or until another call of `stop` has ended. */
   async #waitFor(event: Promise<unknown>, timeoutMs: number): Promise<void> {
-    let timer: NodeJS.Timeout | undefined;
-    const timeout = new Promise((resolve) => {
-      timer = setTimeout(resolve, timeoutMs);
-    });
+    const { promise: timeout, resolve } = Promise.withResolvers<void>();
+    const timer = setTimeout(resolve, timeoutMs);
     await Promise.race([event, timeout, this.done]);
     clearTimeout(timer);
   }

@@ -80,14 +80,12 @@ export class StepRunner {
       );
     if (!timeLimitMs) return call();
     const limit = new AbortController();
-    let timer: NodeJS.Timeout | undefined;
-    const abandoned = new Promise<undefined>((abandon) => {
-      const expire = () => {
-        limit.abort(new TimedOut(`the time limit of ${timeLimitMs / 1000} s was exceeded`));
-        timer = setTimeout(() => abandon(undefined), ABORT_TIMEOUT_MS);
-      };
-      timer = setTimeout(expire, Math.min(timeLimitMs, MAX_TIMER_MS));
-    });
+    const { promise: abandoned, resolve: abandon } = Promise.withResolvers<undefined>();
+    const expire = () => {
+      limit.abort(new TimedOut(`the time limit of ${timeLimitMs / 1000} s was exceeded`));
+      timer = setTimeout(() => abandon(undefined), ABORT_TIMEOUT_MS);
+    };
+    let timer = setTimeout(expire, Math.min(timeLimitMs, MAX_TIMER_MS));
     const ending = await Promise.race([
       call(AbortSignal.any([this.host.signal, limit.signal])),
       abandoned,
