@@ -6,7 +6,7 @@ import fs from "node:fs";
 import { after, describe, test } from "node:test";
 import { DelayedError, FlowProducer, Queue, QueueEvents, UnrecoverableError, Worker } from "bullmq";
 import { Bury, DeadLetter, Snooze } from "raftd";
-import { Cluster, collect, startProgram, until } from "../test/cluster.mjs";
+import { Cluster, startProgram, until } from "../test/cluster.mjs";
 import { startRedis } from "./redis.mjs";
 
 const cluster = await Cluster.start({ session_timeout_ms: 2000 });
@@ -81,7 +81,9 @@ describe("moving from BullMQ", { concurrency: true }, () => {
     assert.equal(await run(), undefined);
     await queue.setPolicy(tube, { history: true, retainMs: 600_000 });
     assert.equal((await run()).result.text, (await bull.getJob("key")).returnvalue);
-    const ours = await collect(queue.findJobs(tube, { outcome: "done", newestFirst: true }));
+    const ours = await Array.fromAsync(
+      queue.findJobs(tube, { outcome: "done", newestFirst: true }),
+    );
     assert.equal(ours.length, (await bull.getCompleted()).length);
   });
 
@@ -223,7 +225,7 @@ describe("moving from BullMQ", { concurrency: true }, () => {
     await queue.wait(await queue.put(tube, { json: 1 }));
     await Promise.all([bull.pause(), queue.pause(tube)]);
     const [theirs] = await bull.getFailed();
-    const [ours] = await collect(queue.findJobs(tube, { state: "failed" }));
+    const [ours] = await Array.fromAsync(queue.findJobs(tube, { state: "failed" }));
     await Promise.all([theirs.retry(), queue.replay(ours.id)]);
     await bull.add("job", 2, { jobId: "key" });
     await queue.put(tube, { json: 2, unique: "key" });
@@ -284,7 +286,7 @@ describe("moving from BullMQ", { concurrency: true }, () => {
     await queue.setSchedule("often", { tube, json: 1, everyMs: 100, overlap: "skip" });
     await bull.upsertJobScheduler("seldom", { every: 3_600_000 });
     await queue.setSchedule("seldom", { tube, json: 1, everyMs: 3_600_000 });
-    await until(async () => (await collect(queue.schedules()))[0].skipped > 2);
+    await until(async () => (await Array.fromAsync(queue.schedules()))[0].skipped > 2);
     assert.deepEqual([await bull.getWaitingCount(), (await queue.stats(tube)).ready], [2, 1]);
     await queue.removeSchedule("often");
   });

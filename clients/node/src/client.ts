@@ -201,9 +201,7 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
     check.checkOptions(options, ["partial"]);
     const isPartial = check.choice([true, false], "partial", options.partial ?? false);
     const step = (after: number) => protocol.childResults(check.jobId(id), after, !isPartial);
-    const results = [];
-    for await (const result of this.#paginate(0, step)) results.push(result);
-    return results;
+    return Array.fromAsync(this.#paginate(0, step));
   }
 
   /** Wait until a job has ended. Rejects with `TimedOut`, or `NotFound` if the job is unknown. */

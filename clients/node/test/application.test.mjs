@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { after, test } from "node:test";
 import { DeadLetter, NotAuthorized } from "raftd";
-import { Cluster, collect, until } from "./cluster.mjs";
+import { Cluster, until } from "./cluster.mjs";
 
 const cluster = await Cluster.start({ size: 3, isSecure: true });
 after(() => cluster.stop());
@@ -21,12 +21,12 @@ test("each customer has a schedule, which can be listed and removed", async (t) 
   const polled = [];
   queue.work("shop.poll", (job) => void polled.push(job.json));
   await until(() => polled.length > 1);
-  const [ada, bob] = await collect(queue.schedules());
+  const [ada, bob] = await Array.fromAsync(queue.schedules());
   assert.deepEqual([polled[0], ada.name, bob.next.getUTCHours()], ["ada", "poll-ada", 2]);
   assert.ok(ada.put > 1 && ada.last instanceof Date);
   await assert.rejects(cluster.connect(t).removeSchedule(ada.name), NotAuthorized);
   for (const name of [ada.name, bob.name, "absent"]) await queue.removeSchedule(name);
-  assert.deepEqual(await collect(queue.schedules()), []);
+  assert.deepEqual(await Array.fromAsync(queue.schedules()), []);
 });
 
 test("a planned mail is found by its key, and is moved or cancelled", async (t) => {
@@ -57,7 +57,9 @@ test("failed jobs are listed, retried and cleared", async (t) => {
   const payloads = ["a", "b", "invalid"].map((json) => ({ json }));
   const ids = await queue.putMany("shop.export", payloads);
   for (const id of ids) assert.equal((await queue.wait(id)).outcome, "dead");
-  const failed = await collect(queue.findJobs("shop.export", { state: "failed", error: "2 of 2" }));
+  const failed = await Array.fromAsync(
+    queue.findJobs("shop.export", { state: "failed", error: "2 of 2" }),
+  );
   assert.deepEqual(
     failed.map((job) => job.json),
     ["a", "b"],

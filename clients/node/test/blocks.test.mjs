@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { writeFileSync } from "node:fs";
 import { after, describe, test } from "node:test";
-import { Cluster, collect, startProgram, until } from "./cluster.mjs";
+import { Cluster, startProgram, until } from "./cluster.mjs";
 
 const cluster = await Cluster.start({ isSecure: true });
 after(() => cluster.stop());
@@ -108,7 +108,9 @@ describe("a worker whose handlers block", { concurrency: true }, () => {
       while (!existsSync("${file}")) block(50);
     }`;
     const { queue, tube, calls, program } = await runJobs(t, [{}], handler);
-    await until(async () => (await collect(queue.findJobs(tube))).some((job) => job.failures));
+    await until(async () =>
+      (await Array.fromAsync(queue.findJobs(tube))).some((job) => job.failures),
+    );
     writeFileSync(file, "");
     await until(() => calls().length > 1);
     assert.notEqual(calls()[1], "1 1");

@@ -50,12 +50,6 @@ export async function until(condition, timeoutMs = WAIT_MS) {
   throw new Error(`timed out waiting for ${condition}`);
 }
 
-export async function collect(iterable) {
-  const items = [];
-  for await (const item of iterable) items.push(item);
-  return items;
-}
-
 /** Block the event loop, without using the processor. */
 export function block(ms) {
   Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);

@@ -2,13 +2,13 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { after, test } from "node:test";
 import { Refused, TimedOut } from "raftd";
-import { Cluster, collect } from "./cluster.mjs";
+import { Cluster } from "./cluster.mjs";
 
 const cluster = await Cluster.start();
 after(() => cluster.stop());
 
 const HISTORY = { history: true, retainMs: 600_000 };
-const idsOf = async (jobs) => (await collect(jobs)).map(({ id }) => id);
+const idsOf = async (jobs) => (await Array.fromAsync(jobs)).map(({ id }) => id);
 
 test("a job is found by its ID and its key throughout its life", async (t) => {
   const queue = cluster.connect(t);

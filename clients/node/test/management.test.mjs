@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { after, test } from "node:test";
 import { NotFound, Refused } from "raftd";
-import { Cluster, collect, until } from "./cluster.mjs";
+import { Cluster, until } from "./cluster.mjs";
 
 const cluster = await Cluster.start();
 after(() => cluster.stop());
@@ -73,7 +73,7 @@ test("a schedule means the same as over HTTP, and is listed", async (t) => {
   for (const [json, schedule] of schedules.entries()) {
     await queue.setSchedule(`plan-${json}`, { ...schedule, json });
   }
-  const listed = await collect(queue.schedules());
+  const listed = await Array.fromAsync(queue.schedules());
   assert.deepEqual(
     listed.map(({ schedule }) => schedule),
     schedules,
@@ -90,7 +90,7 @@ test("a cron expression can have seconds, or be a name", async (t) => {
   const queue = cluster.connect(t);
   for (const cron of ["30 0 3 * * *", "@daily"]) {
     await queue.setSchedule("cron", { tube: "plans", json: 1, cron });
-    const next = await until(async () => (await collect(queue.schedules()))[0].next);
+    const next = await until(async () => (await Array.fromAsync(queue.schedules()))[0].next);
     assert.equal(next.getUTCSeconds(), cron === "@daily" ? 0 : 30);
   }
   await queue.removeSchedule("cron");
@@ -101,7 +101,7 @@ test("lists, kicks and deletions continue beyond one step", async (t) => {
   const names = Array.from({ length: 120 }, (_, number) => `many-${100 + number}`);
   const schedule = { tube: "steps", json: 1, everyMs: 3_600_000 };
   await Promise.all(names.map((name) => queue.setSchedule(name, schedule)));
-  const listed = await collect(queue.schedules());
+  const listed = await Array.fromAsync(queue.schedules());
   assert.deepEqual(
     listed.map(({ name }) => name),
     names,
@@ -110,7 +110,7 @@ test("lists, kicks and deletions continue beyond one step", async (t) => {
 
   const payloads = Array.from({ length: 1000 }, (_, json) => ({ json }));
   for (let count = 0; count < 5; count++) await queue.putMany("steps", payloads, { delayMs: 1e6 });
-  assert.equal((await collect(queue.findJobs("steps", { body: "7" }))).length, 5 * 271);
+  assert.equal((await Array.fromAsync(queue.findJobs("steps", { body: "7" }))).length, 5 * 271);
   assert.equal(await queue.kick("steps", 4500), 0);
   assert.equal(await queue.kick("steps", 4500, "delayed"), 4500);
   assert.deepEqual(
@@ -128,7 +128,7 @@ test("a search applies each of its conditions", async (t) => {
   ];
   for (const [json, [options]] of cases.entries()) await queue.put("search", { json, ...options });
   for (const [json, [, conditions]] of cases.entries()) {
-    const found = await collect(queue.findJobs("search", conditions));
+    const found = await Array.fromAsync(queue.findJobs("search", conditions));
     assert.deepEqual(
       found.map((job) => job.json),
       [json],
@@ -171,12 +171,12 @@ test("invalid policies, schedules and states are named, and the client continues
     [() => queue.removeSchedule("a:b"), Refused, /name/],
     [() => queue.clear("a", "failed"), TypeError, /state must be/],
     [() => queue.kick("a"), TypeError, /count must be/],
-    [() => collect(queue.findJobs("a", { state: "waiting" })), TypeError, /state must be/],
+    [() => Array.fromAsync(queue.findJobs("a", { state: "waiting" })), TypeError, /state must be/],
   ]) {
     await assert.rejects(call, (error) => error instanceof type && message.test(error.message));
   }
   assert.deepEqual(
-    [await queue.policy("invalid"), await collect(queue.schedules())],
+    [await queue.policy("invalid"), await Array.fromAsync(queue.schedules())],
     [undefined, []],
   );
 });

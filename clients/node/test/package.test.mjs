@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import fs from "node:fs";
 import path from "node:path";
 import { after, test } from "node:test";
-import { Cluster, collect, run, startProgram, until } from "./cluster.mjs";
+import { Cluster, run, startProgram, until } from "./cluster.mjs";
 
 const cluster = await Cluster.start();
 after(() => cluster.stop());
@@ -82,7 +82,7 @@ test("the guide's examples compile strictly and run, in both module systems", as
     assert.equal((await queue.getJob(mail)).outcome, "done");
   }
   const mailed = queue.findJobs("shop.audit", { body: "mailed" });
-  assert.equal((await collect(mailed)).length, 4);
+  assert.equal((await Array.fromAsync(mailed)).length, 4);
 
   // After an unhandled rejection, the worker finishes its running jobs before it exits.
   const source = fs.readFileSync(path.join(project, "worker.mjs"), "utf8");

@@ -3,7 +3,7 @@ import fs from "node:fs";
 import { after, test } from "node:test";
 import * as otel from "@opentelemetry/sdk-trace-node";
 import { Snooze } from "raftd";
-import { Cluster, collect, python, until } from "./cluster.mjs";
+import { Cluster, python, until } from "./cluster.mjs";
 
 const cluster = await Cluster.start();
 after(() => cluster.stop());
@@ -169,7 +169,7 @@ while Client.shared(app.url).peek(id).awaits != "signal:end":
   const list = async (id) => {
     await until(async () => (await queue.peek(id)).awaits === "signal:end");
     const toValue = ({ name, text }) => text && !name.startsWith("child") && JSON.parse(text);
-    return (await collect(queue.checkpoints(id))).map((each) => [each.name, toValue(each)]);
+    return (await Array.fromAsync(queue.checkpoints(id))).map((each) => [each.name, toValue(each)]);
   };
   const id = await queue.put("twin.order", { json: {} });
   assert.deepEqual(await list(id), await list(Number(output)));

@@ -2,7 +2,7 @@
 
 import { after } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { Cluster, collect, until } from "./cluster.mjs";
+import { Cluster, until } from "./cluster.mjs";
 
 export const cluster = await Cluster.start();
 after(() => cluster.stop());
@@ -73,6 +73,6 @@ export class Scenario {
   }
 
   async names() {
-    return (await collect(this.queue.checkpoints(this.id))).map(({ name }) => name);
+    return (await Array.fromAsync(this.queue.checkpoints(this.id))).map(({ name }) => name);
   }
 }

@@ -5,7 +5,7 @@ import fs from "node:fs";
 import path from "node:path";
 import { after, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { Cluster, collect, startProgram, until, WAIT_MS } from "./cluster.mjs";
+import { Cluster, startProgram, until, WAIT_MS } from "./cluster.mjs";
 
 const ORDERS = 1000;
 const ORDER_INTERVAL_MS = 20;
@@ -140,7 +140,7 @@ test("1,000 orders are correct through crashes, a deployment and a restore", asy
     );
     if (accepted.has(number)) children.push(...labels.map((label) => JSON.stringify(label)));
   }
-  const find = (options) => collect(queue.findJobs("store.pack", options));
+  const find = (options) => Array.fromAsync(queue.findJobs("store.pack", options));
   const packed = [...(await find({ outcome: "any" })), ...(await find())];
   assert.deepEqual(packed.map((job) => job.text).sort(), children.sort());
 

@@ -7,7 +7,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { setFlagsFromString } from "node:v8";
 import { runInNewContext } from "node:vm";
 import { Bury, ChildFailed, DeadLetter, NotFound, Retry, Snooze, StepFailed } from "raftd";
-import { Cluster, collect, until } from "./cluster.mjs";
+import { Cluster, until } from "./cluster.mjs";
 import { MemoryCluster } from "./memory-cluster.mjs";
 import { startProxy } from "./proxy.mjs";
 import { cluster, DAY_MS, POLICY, Scenario } from "./scenario.mjs";
@@ -45,7 +45,7 @@ test("a job waits without a worker, and continues where it stopped", async (t) =
   const [, awaits] = await once(s.worker, "suspended");
   const { state, checkpoints, failures } = await s.awaits("deadline:pause");
   assert.deepEqual([awaits, state, checkpoints, failures], ["deadline:pause", "delayed", 2, 0]);
-  const [charge, pause] = await collect(s.queue.checkpoints(s.id));
+  const [charge, pause] = await Array.fromAsync(s.queue.checkpoints(s.id));
   assert.deepEqual([charge.name, charge.json, charge.sizeBytes], ["step:charge", "CHARGE", 8]);
   assert.equal(pause.json, DAY_MS);
 
@@ -113,7 +113,7 @@ test("a signal with the name of a child wakes its parent only once", async (t) =
 test("signals and checkpoints need a job and valid arguments", async (t) => {
   const queue = cluster.connect(t);
   await assert.rejects(queue.sendSignal(2 ** 40, "approval"), NotFound);
-  await assert.rejects(collect(queue.checkpoints(2 ** 40)), NotFound);
+  await assert.rejects(Array.fromAsync(queue.checkpoints(2 ** 40)), NotFound);
   await assert.rejects(queue.sendSignal(1, ""), /1 to 200 characters/);
   await assert.rejects(queue.sendSignal(1, "approval", { by: "Ann" }), /unknown option by/);
 });
