@@ -1,7 +1,7 @@
 /** The conversion of whatever a handler returns or throws. */
 
 import { inspect } from "node:util";
-import { isNativeError, isUint8Array } from "node:util/types";
+import { isUint8Array } from "node:util/types";
 import { stringify } from "./core/json.js";
 import type { Change, Delivery, Failure } from "./core/protocol.js";
 import * as protocol from "./core/protocol.js";
@@ -53,7 +53,7 @@ export function toOutcome(
 
 /** Return the kind of verdict that a thrown value implies. No retry would find a missing result. */
 export function verdictFor(thrown: unknown): ReturnType<typeof kindOf> {
-  return isNativeError(thrown) && thrown instanceof ResultGone ? "Bury" : kindOf(thrown);
+  return Error.isError(thrown) && thrown instanceof ResultGone ? "Bury" : kindOf(thrown);
 }
 
 /** The dashboard and the commands find the failed step by this prefix. */
@@ -78,9 +78,9 @@ export function isCancelled(thrown: unknown): boolean {
 
 /** Unlike `instanceof`, this accepts a revoked proxy. */
 function listReasons(thrown: unknown): Error[] {
-  if (!isNativeError(thrown)) return [];
+  if (!Error.isError(thrown)) return [];
   const isAggregate = thrown instanceof AggregateError && Array.isArray(thrown.errors);
-  return isAggregate ? (thrown as AggregateError).errors.filter(isNativeError) : [thrown];
+  return isAggregate ? (thrown as AggregateError).errors.filter(Error.isError) : [thrown];
 }
 
 export function lacksRoom(error: unknown): boolean {
@@ -138,7 +138,7 @@ function toMessage(thrown: unknown): string {
 /** An error from another realm is not an instance of Error, and one from axios is not native. */
 export function isError(value: unknown): value is Error {
   try {
-    return value instanceof Error || value instanceof DOMException || isNativeError(value);
+    return value instanceof Error || Error.isError(value);
   } catch {
     return false; // a revoked proxy
   }

@@ -1,4 +1,3 @@
-import { isNativeError } from "node:util/types";
 import * as check from "./arguments.js";
 import { MAX_DURATION_MS } from "./core/protocol.js";
 
@@ -46,7 +45,7 @@ for (const [value, type] of Object.entries({ Retry, Snooze, Bury, DeadLetter }))
 
 /** Return the kind of a verdict, or undefined for any other value. */
 export function kindOf(value: unknown): Kind | undefined {
-  return isNativeError(value) ? Reflect.get(value, KIND) : undefined;
+  return Error.isError(value) ? Reflect.get(value, KIND) : undefined;
 }
 
 function toDelayMs(options: { delayMs: number }, known: readonly string[]): number {

@@ -98,7 +98,7 @@ function findRemedy(value: unknown): string | undefined {
   if (typeof value !== "object" || value === null || !isInstance(value)) return undefined;
   if (types.isMap(value)) return "convert it with Object.fromEntries()";
   if (types.isSet(value) || types.isTypedArray(value)) return "convert it with Array.from()";
-  if (value instanceof Error || types.isNativeError(value)) return "use its message";
+  if (value instanceof Error || Error.isError(value)) return "use its message";
   if (types.isPromise(value)) return "await it";
   if (types.isDate(value)) return "use a valid Date or null";
   return hasOnlyHiddenState(value) ? "convert it to plain data, or give it a toJSON()" : undefined;
