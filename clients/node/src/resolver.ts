@@ -44,8 +44,7 @@ export class Resolver {
   };
 
   #ask(host: string): Promise<LookupAddress[] | Error> {
-    const name = this.#names.get(host) ?? { askedAt: 0 };
-    this.#names.set(host, name);
+    const name = this.#names.getOrInsert(host, { askedAt: 0 });
     name.askedAt = performance.now();
     name.pending ??= new Promise<LookupAddress[] | Error>((resolve) =>
       dns.lookup(host, { all: true, hints: dns.ADDRCONFIG }, (error, all) => resolve(error ?? all)),

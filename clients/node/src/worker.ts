@@ -166,7 +166,7 @@ export class Worker<J = Job, Result = unknown> extends EventEmitter<WorkerEvents
   }
 
   #attemptsEnded(): Promise<unknown> {
-    return Promise.all([...this.#attempts.values()].map((attempt) => attempt.done));
+    return Promise.all(this.#attempts.values().map((attempt) => attempt.done));
   }
 
   /** Wait for `event`, but at most for `timeoutMs`, or until another call of `stop` has ended. */

@@ -152,7 +152,7 @@ export class Journal implements Facts {
       if (key) this.unreached.delete(toId(key));
     }
     for (const id of listWatched(operation)) {
-      this.#watchers.set(id, (this.#watchers.get(id) ?? new Set()).add(operation));
+      this.#watchers.getOrInsert(id, new Set()).add(operation);
     }
     if (operation.kind === "join") this.#joins++;
     const mailbox = { name: operation.name, use: 1 };
