@@ -33,7 +33,7 @@ async function installPackedFile() {
 
 /** CommonJS has no top-level await. */
 function toCommonJs(source) {
-  const text = source.replaceAll(".mjs", ".cjs");
+  const text = source.replaceAll(".mts", ".cts");
   const hasAwait = /^(const .*|for )?await/m.test(text);
   return hasAwait ? text.replace(/^(const|await).*/ms, "(async () => {$&})();") : text;
 }
@@ -48,7 +48,8 @@ test("the guide's examples compile strictly and run, in both module systems", as
   const typeRoots = [path.join(root, "node_modules/@types")];
   const options = { strict: true, module: "nodenext", lib: ["esnext"], types: ["node"], typeRoots };
   const forNest = { experimentalDecorators: true, emitDecoratorMetadata: true };
-  const compilerOptions = { ...options, ...forNest, skipDefaultLibCheck: true };
+  const forImports = { rewriteRelativeImportExtensions: true };
+  const compilerOptions = { ...options, ...forNest, ...forImports, skipDefaultLibCheck: true };
   write("tsconfig.json", JSON.stringify({ compilerOptions }));
   await run(path.join(root, "node_modules/.bin/tsc"), [], { cwd: project });
 
@@ -60,7 +61,11 @@ test("the guide's examples compile strictly and run, in both module systems", as
     return program.output;
   };
   const queue = cluster.connect(t);
-  for (const extension of ["mjs", "cjs"]) {
+  // Node.js runs the ES modules from their source, except for the file with decorators.
+  for (const [extension, compiled] of [
+    ["mts", "mjs"],
+    ["cjs", "cjs"],
+  ]) {
     await complete(`setup.${extension}`);
     const [, id] = /^put job (\d+)\n$/.exec(await complete(`send.${extension}`));
     const worker = start(`worker.${extension}`);
@@ -70,11 +75,11 @@ test("the guide's examples compile strictly and run, in both module systems", as
     assert.equal(await worker.status, 0);
     assert.match(await complete(`history.${extension}`), /^done bob@example.com sent\n/);
     assert.equal(await complete(`report.${extension}`), "2 of 2 pages: 100 200\n");
-    const charge = extension === "mjs" ? "charging order 7\n" : ""; // the second run has its key
+    const charge = extension === "mts" ? "charging order 7\n" : ""; // the second run has its key
     assert.equal(await complete(`order.${extension}`), `${charge}label for tea\n`);
 
     // NestJS lets the running job finish, and then repeats the signal.
-    const nest = start(`nest.${extension}`);
+    const nest = start(`nest.${compiled}`);
     const mail = await queue.put("shop.mail", { json: { to: "nest@example.com" } });
     await until(() => nest.output.includes("sending to nest"));
     nest.kill("SIGTERM");
