@@ -10,6 +10,7 @@ from collections.abc import Callable
 from functools import cache
 from importlib import import_module
 from types import ModuleType
+from typing import Any
 
 from msgspec.structs import asdict, replace
 lazy from opentelemetry.trace import Span, Tracer
@@ -100,7 +101,7 @@ def _record_error(span: Span, error: BaseException) -> None:
 class _TracedPut[T](Call[T], frozen=True, kw_only=True):
     """A put whose span ends with the call."""
 
-    span: Span
+    span: Any  # a struct evaluates its annotations, which would import OpenTelemetry
 
     def parse(self, reply: object) -> T:
         if self.is_background and reply == r.UnchangedJobs([]):  # the real reply arrives later
