@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import chain, islice
-from typing import Any, get_args
+from typing import Any, Literal, get_args
 
 import click
 
@@ -21,7 +21,7 @@ from raftd.cli.support.job_output import (
     format_progress,
     job_fields,
 )
-from raftd.cli.support.job_selection import erase_jobs, is_known
+from raftd.cli.support.job_selection import erase_found, is_known
 from raftd.cli.support.output import JsonFormat, json_rows, print_table, progress_bar, stream_rows
 from raftd.common.errors import CommandRefused, ConfigError, RaftdError, describe_linux_requirement
 from raftd.common.limits import MAX_REPLAY_JOBS
@@ -97,7 +97,7 @@ def _read_report(
 @click.argument("tube")
 @click.option(
     "--state",
-    type=click.Choice([state for state in get_args(SearchState) if state]),
+    type=click.Choice([state or "any" for state in get_args(SearchState)]),
     help="State of the jobs. `dead` includes the dead letters that came from TUBE, and `failed` "
     "also includes buried jobs.",
 )
@@ -157,7 +157,7 @@ def _read_report(
 @cluster_options()
 def jobs(
     tube: str,
-    state: SearchState | None,
+    state: SearchState | Literal["any"] | None,
     limit: int | None,
     replay: bool,
     to: str | None,
@@ -189,6 +189,8 @@ def jobs(
         )
     if to is not None and not replay:
         raise click.UsageError("--to requires --replay")
+    is_search = bool(state or conditions["outcome"])
+    state = None if state == "any" else state
     has_condition = state or any(conditions[name] for name in conditions.keys() - {"newest_first"})
     if (cancel or delete) and not (has_condition or select_all or dry_run):
         raise click.UsageError("specify a condition, or --all to select every job in the tube")
@@ -197,7 +199,15 @@ def jobs(
             raise click.UsageError("--erase needs a condition, and cannot be combined with --limit")
         if not all((conditions["headers"] or {}).values()):  # as from an unset shell variable
             raise click.UsageError("--erase needs the value of each --header")
-        count = erase_jobs(cluster.client, tube, state, conditions, dry_run)
+        if is_search:
+            count = erase_found(cluster.client, tube, state, conditions, dry_run)
+        elif any(conditions[name] for name in conditions.keys() - {"headers", "newest_first"}):
+            raise click.UsageError(
+                "only --header finds all that finished jobs have left; to erase just what a search "
+                "finds, add `--state any` for the queue, or `--outcome any` for the history"
+            )
+        else:
+            count = cluster.client.erase(tube, headers=conditions["headers"], dry_run=dry_run)
         _print_count(cluster.client, tube, count)
         return
     actions = {"replay": replay, "cancel": cancel, "delete": delete, "dry_run": dry_run}

@@ -7,26 +7,15 @@ from typing import Any
 from raftd.protocol.schema.search import SearchState
 lazy from raftd.client import Client
 
-#: The conditions that a record cannot meet.
-_OF_EXISTING_JOBS = "origin", "parent", "error_kind"
 
-
-def erase_jobs(
+def erase_found(
     client: Client, tube: str, state: SearchState | None, conditions: dict[str, Any], dry_run: bool
 ) -> int:
-    """Erase the matching jobs, and return their number.
-
-    Nodes find headers themselves, also those of results. Other conditions need a search.
-    """
-    given = {name for name, value in conditions.items() if value} - {"newest_first"}
-    if given == {"headers"} and not state:
-        return client.erase(tube, headers=conditions["headers"], dry_run=dry_run)
-    found = [client.find(tube, state=state or "", **conditions)]
+    """Erase the jobs or the records that a search finds, and return their number."""
+    found = client.find(tube, state=state or "", **conditions)
     if not (state or conditions["outcome"]):
-        found.append(client.find(tube, state="dead", **conditions))
-        if given.isdisjoint(_OF_EXISTING_JOBS):
-            found.append(client.find(tube, **dict[str, Any](conditions, outcome="any")))
-    return client.erase(tube, ids=[job.id for job in chain(*found)], dry_run=dry_run)
+        found = chain(found, client.find(tube, state="dead", **conditions))
+    return client.erase(tube, ids=[job.id for job in found], dry_run=dry_run)
 
 
 def is_known(client: Client, tube: str) -> bool:

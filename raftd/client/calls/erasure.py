@@ -9,6 +9,7 @@ from raftd.client.calls import arguments
 from raftd.client.calls.base import Call, check
 from raftd.client.errors import NotAuthorized, TimedOut
 from raftd.client.retry import Duration
+from raftd.common.errors import RaftdError
 from raftd.common.limits import MAX_REPLAY_JOBS
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.operations import Erase
@@ -38,7 +39,7 @@ class ErasureScans:
             self._scans = [replace(erase, ids=tuple(batch)) for batch in batches]
         for scan in self._scans:
             check(scan)
-        self.done = self._running = 0
+        self.done = self._running = self._reader = 0
         self._is_denied = False
         self._last = r.Erased(0, 0, False, 0, False)
         self._timeout_s = arguments.milliseconds("timeout", timeout) / 1000
@@ -60,6 +61,7 @@ class ErasureScans:
         self.done += reply.done
         self._running += reply.running
         self._is_denied |= reply.is_denied
+        self._reader = self._reader or reply.reader
 
     def must_repeat(self) -> bool:
         """Return whether to wait for running jobs. Raises an error if data has to be left."""
@@ -74,5 +76,10 @@ class ErasureScans:
             raise NotAuthorized(
                 f"{incomplete}: it needs the right manage on the whole pattern, and on the tubes "
                 "of dead letters and children; see `raftd user whoami`"
+            )
+        if self._reader and not self._running:
+            raise RaftdError(
+                f"{incomplete}: job {self._reader} has read the result of an erased child, and "
+                "keeps a copy until it ends or is deleted"
             )
         return bool(self._running)

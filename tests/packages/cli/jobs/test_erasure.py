@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from raftd.client import NotAuthorized, Refused, ResultGone, TimedOut
+from raftd.client import NotAuthorized, RaftdError, Refused, ResultGone, TimedOut
 from raftd.client.calls.erasure import ErasureScans
 from raftd.protocol.schema import replies as r
 from raftd.tasks import App
@@ -68,16 +68,20 @@ def test_application_searches_only_its_own_tasks(cluster, queue, tube):
     assert [job.id for job in app.search_sync(headers=ADA)] == ids[::2]
 
 
-@pytest.mark.parametrize("condition", ["--header tenant=17", "--body ada@"])
-def test_erasure_removes_jobs_records_results_and_errors(raftd, queue, tube, condition):
+@pytest.mark.parametrize(
+    "counts",
+    [{"--header tenant=17": 3}, {"--body ada@ --outcome any": 1, "--body ada@ --state any": 2}],
+)
+def test_erasure_removes_jobs_records_results_and_errors(raftd, queue, tube, counts):
     name = f"{tube}.a"
     queue.set_policy(name, {"history": True, "retain_s": 600, "dead_letter": f"dead-{tube}"})
     ids = [queue.put(name, "ada@", headers=ADA)]
     queue.reserve(name).delete(b"for ada@")
     ids += [fail(queue, name, "no ada@"), queue.put(name, "ada@", headers=ADA, delay=600)]
     other = fail(queue, name, "bob is unknown", BOB)
-    assert raftd(f"jobs {tube}.* {condition} --erase --dry-run").stdout == "3\n"
-    assert raftd(f"jobs {tube}.* {condition} --erase").stdout == "3\n"
+    for condition, count in counts.items():
+        assert raftd(f"jobs {tube}.* {condition} --erase --dry-run").stdout == f"{count}\n"
+        assert raftd(f"jobs {tube}.* {condition} --erase").stdout == f"{count}\n"
     assert [queue.get_job(id) for id in ids] == [None] * 3
     with pytest.raises(ResultGone, match="erased"):
         queue.result(ids[0])
@@ -97,16 +101,22 @@ def test_erasure_waits_for_a_running_job(queue, tube):
     assert queue.wait(id).result_gone
 
 
-def test_erasure_fails_at_its_end_if_a_right_was_missing():
+@pytest.mark.parametrize(
+    ("is_denied", "reader", "error", "cause"),
+    [(True, 0, NotAuthorized, "it needs the right"), (False, 7, RaftdError, "job 7 has read")],
+)
+def test_erasure_fails_at_its_end_if_it_has_left_something(is_denied, reader, error, cause):
     scans = ErasureScans("shop.*", ADA, None, 0, False)
     for call in scans.list_calls():
-        call.parse(r.Erased(2, 0, is_denied=True, after=0, is_done=True))
-    with pytest.raises(NotAuthorized, match=r"incomplete \(jobs erased: 2\)"):
+        call.parse(r.Erased(2, 0, is_denied, after=0, is_done=True, reader=reader))
+    with pytest.raises(error, match=rf"incomplete \(jobs erased: 2\): {cause}"):
         scans.must_repeat()
 
 
 def test_erasure_needs_a_selection(raftd, queue, tube):
     assert "needs a condition" in raftd(f"jobs {tube} --all --erase", 2).stderr
+    assert "needs a condition" in raftd(f"jobs {tube} --state any --erase", 2).stderr
+    assert "only --header" in raftd(f"jobs {tube} --body ada@ --erase", 2).stderr
     for headers in {}, {"tenant": ""}:
         with pytest.raises(Refused, match="an erasure needs"):
             queue.erase(tube, headers=headers)
