@@ -279,7 +279,7 @@ def _measure(model: Model) -> int:
         stored += 350 + body_bytes(job["body"]) + 250 * bool(job["group"]) + journal_bytes(job)
         stored += details_bytes(job["headers"], job["time_limit"]) + 50 * bool(job["ttl"])
         stored += traits_bytes(job["traits"]) + history.measure_draft(model, job)
-        stored += traits_bytes(job["traits"]) + ancestors_bytes(job["ancestors"])
+        stored += ancestors_bytes(job["ancestors"])
         stored += text_bytes(job["unique"]) + 60 * bool(job["unique"] and not job["dead_reason"])
         stored += (
             110 * bool(job["parent"]) + 80 * bool(job["depth"]) + link_keys_bytes(job["link_keys"])
