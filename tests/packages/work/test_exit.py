@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftd.work import options, worker
+from raftd.work import options
 from raftd.work.startup import launch
 
 pytestmark = pytest.mark.slow
@@ -26,7 +26,7 @@ def test_exit_is_limited_before_the_loop_waits_for_remaining_tasks(monkeypatch):
         background.append(loop.create_task(linger()))
         return Mock(run=lambda until: 0, has_stuck_calls=False)
 
-    monkeypatch.setattr(worker, "JobWorker", create_worker)
+    monkeypatch.setattr(launch, "JobWorker", create_worker)
     monkeypatch.setattr(launch, "_set_up_log", Mock())
     monkeypatch.setattr(sys, "path", sys.path.copy())
     monkeypatch.setattr(launch, "exit_later", lambda *arguments: events.append(arguments))

@@ -125,7 +125,7 @@ def test_files_in_the_url_are_found_after_an_import_changes_directory(
         return print
 
     worker = Mock(side_effect=InterruptedError)
-    monkeypatch.setattr("raftd.work.worker.JobWorker", worker)
+    monkeypatch.setattr(launch, "JobWorker", worker)
     monkeypatch.setattr(loading, "load_object", load_function)
     monkeypatch.setattr(launch, "_keep_loggers_enabled", Mock())
     monkeypatch.setattr(launch, "_set_up_log", Mock())

@@ -95,7 +95,7 @@ def erase(queue: Queue, session: AnySession, operation: Erase) -> r.Erased:
         if is_done:
             queue.tracking.erased_index = queue.applied_index
             queue.observer.jobs_erased(step.selector.selects_sample)
-    return r.Erased(step.done, step.running, step.is_denied, after, is_done, step.reader)
+    return r.Erased(step.done, step.running, step.is_denied, after, is_done)
 
 
 class _Step:
@@ -103,11 +103,10 @@ class _Step:
 
     def __init__(self, queue: Queue, session: AnySession, operation: Erase, allowed: Tubes) -> None:
         self.selector = Selector(operation, allowed)
-        self.done = self.running = self.reader = 0
+        self.done = self.running = 0
         self.is_denied = not allowed.covers(operation.tubes)
         self._queue, self._session = queue, session
         self._ids, self._is_dry_run = sorted(set(operation.ids)), operation.is_dry_run
-        self._read_children: dict[int, set[bytes]] = {}
 
     def scan_keys(self, from_ms: int) -> int:
         """Remove the next selected idempotency keys, and return the cursor of the next step."""
@@ -166,24 +165,8 @@ class _Step:
         else:
             if job is not None:
                 job_operations.delete(queue, self._session, id)
-            self.reader = self.reader or self._find_reader(id)
             _forget(queue, id)
             self.done += 1
-
-    def _find_reader(self, id: int) -> int:
-        """Return the parent of a job if it stays and has a copy of the job's result, or else 0.
-
-        The copy must stay too: without it, the parent's next attempt would take another path.
-        """
-        queue, read = self._queue, self._read_children
-        sources = (lineages.decode(trace.lineage) for trace in _list_traces(queue, id))
-        parent = max((source.id for source in chain(*sources) if source.id != id), default=0)
-        if (journal := queue.workflows.journals.get(parent)) is None:
-            return 0
-        if parent not in read:
-            is_selected = self.selector.selects(parent, next(_list_traces(queue, parent)))
-            read[parent] = set() if is_selected else journal.list_read_children()
-        return parent if b"%d" % id in read[parent] else 0
 
 
 def _list_traces(queue: Queue, id: int) -> Iterator[Trace]:

@@ -39,13 +39,6 @@ class Journal(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     token: int = 0
     awaits: str = ""
 
-    def list_read_children(self) -> set[bytes]:
-        """Return the ids, as they are stored, of the children whose result has a copy here."""
-        stored, result, child = self.checkpoints, names.RESULT[:-1], names.CHILD[:-1]
-        results = (name for name in stored if name.startswith(result) and stored[name].body)
-        children = (child + name.removeprefix(result) for name in results)
-        return {stored[name].body for name in children if name in stored}
-
 
 class Race(NamedTuple):
     """The rest of a job's last wait: the other names that it awaits, and single children."""

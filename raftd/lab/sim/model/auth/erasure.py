@@ -44,45 +44,26 @@ def erase(
         is_denied |= is_selected(lineage) and not is_allowed
         return is_selected(lineage) and is_allowed
 
-    readers: list[int] = []
-
-    def erase_job(id: int) -> bool:
-        """Return False if the job is only cancelled."""
-        job = model.jobs.get(id)
-        if is_dry_run:
-            return True
-        if job is not None and job["state"] == "reserved":
-            tracking.cancel(model, job)
-            return False
-        if job is not None:
-            model.run_line_command(_DELETE, key, id, 0)
-        parent = max((each for each, _, _ in _find_traces(model, id)[1] if each != id), default=0)
-        if _has_read(model, parent, id) and not is_selected(_find_traces(model, parent)[1]):
-            readers.append(parent)
-        _forget(model, id)
-        return True
-
     if after < _FIRST_ID_CURSOR:
         named = set() if is_dry_run else {id for id in ids if may_erase(id)}
         for row in [] if is_dry_run else list(model.keys):
             if row[1] >= after and (named & {*row[3]} or is_selected(model.key_lineages[row[0]])):
                 model.keys.remove(row)
                 model.protected_keys.discard(row[0])
-        return [_ERASED, 0, 0, is_denied, _FIRST_ID_CURSOR, False, 0]
+        return [_ERASED, 0, 0, is_denied, _FIRST_ID_CURSOR, False]
     last = max(after - _FIRST_ID_CURSOR, min(ids, default=0))
     extras = model.result_extras.keys() & model.finished.keys()
     known = {*model.jobs, *model.history, *extras, *model.lasting}
     scanned = sorted(id for id in known if id > last)
     others = (id for id in scanned if id not in ids and may_erase(id))
-    ends = [erase_job(id) for id in others]
+    ends = [_erase_job(model, key, id, is_dry_run) for id in others]
     is_done = not (ids and ends)
     if is_done:
-        ends += [erase_job(id) for id in sorted({*ids}) if may_erase(id)]
+        ends += [_erase_job(model, key, id, is_dry_run) for id in sorted({*ids}) if may_erase(id)]
     if not is_dry_run:
         tracking.count_removal(model, "", ends.count(True))
     cursor = _FIRST_ID_CURSOR + max([last, *scanned])
-    reader = readers[0] if readers else 0
-    return [_ERASED, ends.count(True), ends.count(False), is_denied, cursor, is_done, reader]
+    return [_ERASED, ends.count(True), ends.count(False), is_denied, cursor, is_done]
 
 
 def _find_traces(model: Model, id: int) -> tuple[list[str], list[Any]]:
@@ -101,16 +82,16 @@ def _find_traces(model: Model, id: int) -> tuple[list[str], list[Any]]:
     return [row[0] for row in rows], lineage
 
 
-def _has_read(model: Model, parent: int, child: int) -> bool:
-    stored = model.jobs[parent]["checkpoints"] if parent in model.jobs else {}
-    values = {name: row[2] for name, row in stored.items()}
-    return any(
-        name.startswith("child") and value == b"%d" % child and values.get("result" + name[5:])
-        for name, value in values.items()
-    )
-
-
-def _forget(model: Model, id: int) -> None:
+def _erase_job(model: Model, key: Key, id: int, is_dry_run: bool) -> bool:
+    """Return False if the job is only cancelled."""
+    job = model.jobs.get(id)
+    if is_dry_run:
+        return True
+    if job is not None and job["state"] == "reserved":
+        tracking.cancel(model, job)
+        return False
+    if job is not None:
+        model.run_line_command(_DELETE, key, id, 0)
     if (row := model.finished.pop(id, None)) is not None:
         if model.result_endings[id] == "result-expired":
             model.result_endings[id] = "result-erased"
@@ -118,3 +99,4 @@ def _forget(model: Model, id: int) -> None:
             model.parents[parent].setdefault("loss", "result-erased")
     model.history.pop(id, None)
     model.lasting.pop(id, None)
+    return True
