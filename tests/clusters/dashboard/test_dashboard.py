@@ -221,7 +221,7 @@ def test_job_can_be_put_and_policy_can_be_set(cluster, queue, open_page):
     page = open_page(get_origin(cluster, 1), "#/tube/made", allow_errors=True)
     press(page, "Put a job …")
     page.get_by_label("Body", exact=True).fill("by hand")
-    page.get_by_label("Headers").fill("tenant=a=17")
+    page.get_by_label("Headers").fill("tenant = a=17 ")
     confirm(page, "Put job")
     wait_for_message(page, " created.")
     job = queue.reserve("made", timeout=10)

@@ -84,6 +84,6 @@ function parseHeaders(lines) {
   return Object.fromEntries(lines.split("\n").filter((line) => line.trim()).map((line) => {
     const [name, ...value] = line.split("=");
     if (!value.length) throw new Error(`Invalid header “${line}”: expected name=value.`);
-    return [name.trim(), value.join("=")];
+    return [name.trim(), value.join("=").trim()];
   }));
 }
