@@ -946,8 +946,8 @@ class AsyncClient(AsyncDriver):
         This selects the jobs of a tube or a pattern that have all `headers` and are among `ids`,
         and their descendants. Running jobs are cancelled first. After it has erased all that it
         can, it raises TimedOut if such a job still runs after `timeout` seconds, NotAuthorized if
-        the user lacks `manage` on a tube, or RaftdError if a remaining parent has a copy of a
-        result. With `dry_run`, it only counts."""
+        the user lacks `manage` on a tube, or RaftdError with the parents that stay, and can have
+        a copy of a result. With `dry_run`, it only counts."""
         scans = ErasureScans(tubes, headers, ids, timeout, dry_run)
         while True:
             for call in scans.list_calls():

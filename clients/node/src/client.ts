@@ -41,8 +41,8 @@ const MAX_NAME_LENGTH = 200;
 const ERASURE_PAUSE_MS = 500;
 const NEEDS_MANAGE =
   "it needs the right manage on the whole pattern, and on the tubes of dead letters and children";
-const HAS_COPY =
-  "has read the result of an erased child, and keeps a copy until it ends or is deleted";
+const LOSE_A_CHILD =
+  "these jobs lose a child, and can keep its result or error until they end or are deleted";
 const OPTIONS = ["name", "timeoutMs", "logger", "tracing", "token", "user", "password", "tls"];
 const SEARCH = ["state", "outcome", "newestFirst", "body", "error", "headers", "group"];
 const OUTCOMES = ["any", "done", "dead", "cancelled", "expired", "removed"];
@@ -347,22 +347,24 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
     check.checkOptions(options, ["headers", "timeoutMs"]);
     const [pattern, headers] = [check.tubePattern(tubes), check.headers(options.headers ?? {})];
     const timeoutMs = check.integer("timeoutMs", options.timeoutMs ?? 60_000, 0, 2 ** 53 - 1);
-    let [done, isDenied, reader, deadline] = [0, false, 0, 0];
+    const parents = new Set<number>();
+    let [done, isDenied, deadline] = [0, false, 0];
     for (;;) {
       let running = 0;
       for (let after: number | null = 0; after !== null;) {
         const step: protocol.Erased = await this.#call(protocol.erase(pattern, headers, after));
         [done, running, after] = [done + step.done, running + step.running, step.after];
         isDenied ||= step.isDenied;
-        reader ||= step.reader;
+        for (const id of step.parents) parents.add(id);
       }
       const incomplete = `the erasure is incomplete (jobs erased: ${done})`;
-      if (!running && isDenied) throw new NotAuthorized(`${incomplete}: ${NEEDS_MANAGE}`);
-      if (!running && reader) throw new RaftdError(`${incomplete}: job ${reader} ${HAS_COPY}`);
+      const remark = parents.size ? `; ${LOSE_A_CHILD}: ${[...parents].join(", ")}` : "";
+      if (!running && isDenied) throw new NotAuthorized(`${incomplete}: ${NEEDS_MANAGE}${remark}`);
+      if (!running && remark) throw new RaftdError(incomplete + remark);
       if (!running) return done;
       deadline ||= performance.now() + timeoutMs;
       if (performance.now() >= deadline) {
-        throw new TimedOut(`${incomplete}: ${running} are cancelled, but still run`);
+        throw new TimedOut(`${incomplete}: ${running} are cancelled, but still run${remark}`);
       }
       await sleep(ERASURE_PAUSE_MS);
     }

@@ -189,7 +189,7 @@ def jobs(
         )
     if to is not None and not replay:
         raise click.UsageError("--to requires --replay")
-    is_search = bool(state or conditions["outcome"])
+    has_scope = bool(state or conditions["outcome"])
     state = None if state == "any" else state
     has_condition = state or any(conditions[name] for name in conditions.keys() - {"newest_first"})
     if (cancel or delete) and not (has_condition or select_all or dry_run):
@@ -199,15 +199,16 @@ def jobs(
             raise click.UsageError("--erase needs a condition, and cannot be combined with --limit")
         if not all((conditions["headers"] or {}).values()):  # as from an unset shell variable
             raise click.UsageError("--erase needs the value of each --header")
-        if is_search:
+        others = conditions.keys() - {"headers", "newest_first"}
+        if not state and not any(conditions[name] for name in others):
+            count = cluster.client.erase(tube, headers=conditions["headers"], dry_run=dry_run)
+        elif has_scope:
             count = erase_found(cluster.client, tube, state, conditions, dry_run)
-        elif any(conditions[name] for name in conditions.keys() - {"headers", "newest_first"}):
+        else:
             raise click.UsageError(
                 "only --header finds all that finished jobs have left; to erase just what a search "
                 "finds, add `--state any` for the queue, or `--outcome any` for the history"
             )
-        else:
-            count = cluster.client.erase(tube, headers=conditions["headers"], dry_run=dry_run)
         _print_count(cluster.client, tube, count)
         return
     actions = {"replay": replay, "cancel": cancel, "delete": delete, "dry_run": dry_run}

@@ -18,6 +18,9 @@ from raftd.protocol.schema.operations import Erase
 PAUSE_S = 0.5
 #: An id that selects nothing, so that an empty selection still learns of missing rights.
 _NO_JOB = 1 << 49
+_LOSE_A_CHILD = (
+    "these jobs lose a child, and can keep its result or error until they end or are deleted: "
+)
 
 
 class ErasureScans:
@@ -39,7 +42,9 @@ class ErasureScans:
             self._scans = [replace(erase, ids=tuple(batch)) for batch in batches]
         for scan in self._scans:
             check(scan)
-        self.done = self._running = self._reader = 0
+        self.done = self._running = 0
+        self._parents: set[int] = set()
+        self._is_dry_run = is_dry_run
         self._is_denied = False
         self._last = r.Erased(0, 0, False, 0, False)
         self._timeout_s = arguments.milliseconds("timeout", timeout) / 1000
@@ -61,25 +66,28 @@ class ErasureScans:
         self.done += reply.done
         self._running += reply.running
         self._is_denied |= reply.is_denied
-        self._reader = self._reader or reply.reader
+        self._parents.update(reply.parents)
 
     def must_repeat(self) -> bool:
         """Return whether to wait for running jobs. Raises an error if data has to be left."""
         self._deadline_s = self._deadline_s or time.monotonic() + self._timeout_s
         incomplete = f"the erasure is incomplete (jobs erased: {self.done})"
-        if self._running and time.monotonic() >= self._deadline_s:
+        if self._is_dry_run:
+            incomplete = f"the erasure would be incomplete (jobs to erase: {self.done})"
+        if self._running and time.monotonic() < self._deadline_s:
+            return True
+        parents = _LOSE_A_CHILD + ", ".join(map(str, sorted(self._parents)))
+        remark = f"; {parents}" if self._parents else ""
+        if self._running:
             raise TimedOut(
                 f"{incomplete}: {self._running} are cancelled, but still run; repeat it when they "
-                "have ended"
+                f"have ended{remark}"
             )
-        if self._is_denied and not self._running:
+        if self._is_denied:
             raise NotAuthorized(
                 f"{incomplete}: it needs the right manage on the whole pattern, and on the tubes "
-                "of dead letters and children; see `raftd user whoami`"
+                f"of dead letters and children; see `raftd user whoami`{remark}"
             )
-        if self._reader and not self._running:
-            raise RaftdError(
-                f"{incomplete}: job {self._reader} has read the result of an erased child, and "
-                "keeps a copy until it ends or is deleted"
-            )
-        return bool(self._running)
+        if self._parents:
+            raise RaftdError(f"{incomplete}: {parents}")
+        return False

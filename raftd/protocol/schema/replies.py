@@ -358,8 +358,8 @@ class Erased(_Reply, frozen=True, tag=120):
     """Result of one step of an erasure. Unless `is_done`, the next step has this `after`.
 
     `done` jobs were erased, and `running` jobs only cancelled. With `is_denied`, the user may not
-    manage all tubes of the pattern, or the tube of a dead letter or a descendant. `reader` is 0, or
-    a job that stays, and has stored the result of an erased child.
+    manage all tubes of the pattern, or the tube of a dead letter or a descendant. `parents` are the
+    jobs that stay, and have lost a child.
     """
 
     since = 13
@@ -369,7 +369,7 @@ class Erased(_Reply, frozen=True, tag=120):
     is_denied: bool
     after: int
     is_done: bool
-    reader: int = 0
+    parents: tuple[int, ...] = ()
 
 
 class ScheduleSet(_Reply, frozen=True, tag=35):

@@ -705,14 +705,14 @@ export interface Erased {
   readonly done: number;
   readonly running: number;
   readonly isDenied: boolean;
-  /** A job that stays, and has stored the result of an erased child, or 0. */
-  readonly reader: number;
+  /** The jobs that stay, and have lost a child. */
+  readonly parents: readonly number[];
   readonly after: number | null;
 }
 
 export function erase(tubes: string, headers: Value, after: number): Request<Erased> {
-  const parse = ([, done, running, isDenied, cursor, isLast, reader]: Fields): Erased => {
-    return { done, running, isDenied, reader, after: isLast ? null : cursor };
+  const parse = ([, done, running, isDenied, cursor, isLast, parents]: Fields): Erased => {
+    return { done, running, isDenied, parents, after: isLast ? null : cursor };
   };
   return { ...operation([34, tubes, headers, [], after], parse), level: ERASURE_LEVEL };
 }

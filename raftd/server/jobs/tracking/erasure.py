@@ -95,7 +95,8 @@ def erase(queue: Queue, session: AnySession, operation: Erase) -> r.Erased:
         if is_done:
             queue.tracking.erased_index = queue.applied_index
             queue.observer.jobs_erased(step.selector.selects_sample)
-    return r.Erased(step.done, step.running, step.is_denied, after, is_done)
+    parents = tuple(sorted(step.parents))
+    return r.Erased(step.done, step.running, step.is_denied, after, is_done, parents)
 
 
 class _Step:
@@ -104,6 +105,8 @@ class _Step:
     def __init__(self, queue: Queue, session: AnySession, operation: Erase, allowed: Tubes) -> None:
         self.selector = Selector(operation, allowed)
         self.done = self.running = 0
+        #: The parents that stay. They keep their copies of results, or a replay would diverge.
+        self.parents: set[int] = set()
         self.is_denied = not allowed.covers(operation.tubes)
         self._queue, self._session = queue, session
         self._ids, self._is_dry_run = sorted(set(operation.ids)), operation.is_dry_run
@@ -157,6 +160,10 @@ class _Step:
 
     def _erase(self, id: int) -> None:
         queue, job = self._queue, self._queue.jobs.get(id)
+        sources = chain(*(lineages.decode(trace.lineage) for trace in _list_traces(queue, id)))
+        parent = max((source.id for source in sources if source.id != id), default=0)
+        if parent in queue.jobs and not self.selector.selects(parent, *_list_traces(queue, parent)):
+            self.parents.add(parent)
         if self._is_dry_run:
             self.done += 1
         elif job is not None and job.state is JobState.RESERVED:

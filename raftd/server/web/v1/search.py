@@ -116,13 +116,13 @@ class Erase(s.Input):
 class Erased(Struct):
     """The result of one step. `more`: repeat the request with this `after`. `running`: the jobs
     that were only cancelled; repeat the whole erasure when they have ended. `denied`: something
-    may be left, because the user cannot manage its tube. `reader`: a job that stays, and has stored
-    the result of an erased child."""
+    may be left, because the user cannot manage its tube. `parents`: the jobs that stay and have
+    lost a child, whose result or error they can have copied."""
 
     done: int
     running: int
     denied: bool
-    reader: int | None
+    parents: list[int]
     after: int
     more: bool
 
@@ -239,8 +239,8 @@ class SearchApi(QueueApi):
         if problem := find_problem(operation):
             raise Rejected("bad-search", problem)
         reply = await self._perform(request, operation)
-        reader, more = reply.reader or None, not reply.is_done
-        return Erased(reply.done, reply.running, reply.is_denied, reader, reply.after, more)
+        parents, more = list(reply.parents), not reply.is_done
+        return Erased(reply.done, reply.running, reply.is_denied, parents, reply.after, more)
 
     @route(
         "GET",

@@ -70,7 +70,11 @@ def test_application_searches_only_its_own_tasks(cluster, queue, tube):
 
 @pytest.mark.parametrize(
     "counts",
-    [{"--header tenant=17": 3}, {"--body ada@ --outcome any": 1, "--body ada@ --state any": 2}],
+    [
+        {"--header tenant=17": 3},
+        {"--header tenant=17 --state any": 3},
+        {"--body ada@ --outcome any": 1, "--body ada@ --state any": 2},
+    ],
 )
 def test_erasure_removes_jobs_records_results_and_errors(raftd, queue, tube, counts):
     name = f"{tube}.a"
@@ -102,15 +106,28 @@ def test_erasure_waits_for_a_running_job(queue, tube):
 
 
 @pytest.mark.parametrize(
-    ("is_denied", "reader", "error", "cause"),
-    [(True, 0, NotAuthorized, "it needs the right"), (False, 7, RaftdError, "job 7 has read")],
+    ("is_denied", "parents", "error", "cause"),
+    [
+        (True, (7,), NotAuthorized, "it needs the right.*: 7$"),
+        (False, (7, 9), RaftdError, "these jobs.*: 7, 9$"),
+    ],
 )
-def test_erasure_fails_at_its_end_if_it_has_left_something(is_denied, reader, error, cause):
+def test_erasure_fails_at_its_end_if_it_has_left_something(is_denied, parents, error, cause):
     scans = ErasureScans("shop.*", ADA, None, 0, False)
     for call in scans.list_calls():
-        call.parse(r.Erased(2, 0, is_denied, after=0, is_done=True, reader=reader))
+        call.parse(r.Erased(2, 0, is_denied, after=0, is_done=True, parents=parents))
     with pytest.raises(error, match=rf"incomplete \(jobs erased: 2\): {cause}"):
         scans.must_repeat()
+
+
+def test_erasure_lists_the_parents_that_stay(raftd, queue, tube):
+    parents = [queue.open_parent(tube, "") for _ in range(2)]
+    for parent in parents:
+        queue.put(tube, "ada@", headers=ADA, parent=parent)
+    for option in "--dry-run", "":
+        error = raftd(f"jobs {tube} --header tenant=17 --erase {option}", 1).stderr
+        assert error.rstrip().endswith(f"{parents[0]}, {parents[1]}")
+    assert [job.id for job in queue.find(tube)] == parents
 
 
 def test_erasure_needs_a_selection(raftd, queue, tube):

@@ -44,26 +44,42 @@ def erase(
         is_denied |= is_selected(lineage) and not is_allowed
         return is_selected(lineage) and is_allowed
 
+    parents = set()
+
+    def erase_job(id: int) -> bool:
+        parent = max((each for each, _, _ in _find_traces(model, id)[1] if each != id), default=0)
+        if parent in model.jobs and not is_selected(_find_traces(model, parent)[1]):
+            parents.add(parent)
+        return _erase_job(model, key, id, is_dry_run)
+
     if after < _FIRST_ID_CURSOR:
         named = set() if is_dry_run else {id for id in ids if may_erase(id)}
         for row in [] if is_dry_run else list(model.keys):
             if row[1] >= after and (named & {*row[3]} or is_selected(model.key_lineages[row[0]])):
                 model.keys.remove(row)
                 model.protected_keys.discard(row[0])
-        return [_ERASED, 0, 0, is_denied, _FIRST_ID_CURSOR, False]
+        return [_ERASED, 0, 0, is_denied, _FIRST_ID_CURSOR, False, []]
     last = max(after - _FIRST_ID_CURSOR, min(ids, default=0))
     extras = model.result_extras.keys() & model.finished.keys()
     known = {*model.jobs, *model.history, *extras, *model.lasting}
     scanned = sorted(id for id in known if id > last)
     others = (id for id in scanned if id not in ids and may_erase(id))
-    ends = [_erase_job(model, key, id, is_dry_run) for id in others]
+    ends = [erase_job(id) for id in others]
     is_done = not (ids and ends)
     if is_done:
-        ends += [_erase_job(model, key, id, is_dry_run) for id in sorted({*ids}) if may_erase(id)]
+        ends += [erase_job(id) for id in sorted({*ids}) if may_erase(id)]
     if not is_dry_run:
         tracking.count_removal(model, "", ends.count(True))
     cursor = _FIRST_ID_CURSOR + max([last, *scanned])
-    return [_ERASED, ends.count(True), ends.count(False), is_denied, cursor, is_done]
+    return [
+        _ERASED,
+        ends.count(True),
+        ends.count(False),
+        is_denied,
+        cursor,
+        is_done,
+        sorted(parents),
+    ]
 
 
 def _find_traces(model: Model, id: int) -> tuple[list[str], list[Any]]:

@@ -136,25 +136,19 @@ def test_parent_learns_that_a_result_was_erased():
     assert queue.machine.workflows.parents[parent].result_loss == "result-erased"
 
 
+@pytest.mark.parametrize("has_ended", [False, True])
 @pytest.mark.parametrize(
-    ("name", "value", "step", "is_reported"),
-    [
-        ("result#2:a", b"ada@", BY_HEADER, True),
-        ("result#2:a", b"", BY_HEADER, False),
-        ("result:a", b"bob@", BY_HEADER, False),
-        ("result#2:a", b"ada@", o.Erase("mail", ids=(1, 3)), False),
-    ],
+    ("step", "parents"), [(BY_HEADER, (1,)), (o.Erase("mail", ids=(1, 2)), ())]
 )
-def test_remaining_parent_with_a_copy_of_a_result_is_reported(name, value, step, is_reported):
+def test_parent_that_stays_is_reported(step, parents, has_ended):
     queue = Erasures()
     parent = queue.add("reserved")
-    for key, headers in ("child:a", BOB), ("child#2:a", ADA):
-        child = queue.store(parent, key, b"", child=o.Put("mail", [JOB], headers=headers)).child
+    child = queue.store(parent, "child:a", b"", child=o.Put("mail", [JOB], headers=ADA)).child
+    if has_ended:
         queue.reserve()
-        queue.complete(child, "done")
-    queue.store(parent, name, value)
+        queue.complete(child, "ada@")
     reply = queue.request(replace(step, after=queue.request(step).after))
-    assert (reply.done > 0, reply.reader) == (True, parent * is_reported)
+    assert (reply.done, reply.parents) == (1, parents)
 
 
 def test_steps_are_bounded_and_a_named_job_goes_last():
