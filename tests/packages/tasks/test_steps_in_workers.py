@@ -1,5 +1,6 @@
 """Steps in `raftd work`: when the worker stops, and when the cluster cannot store them."""
 
+import os
 import signal
 
 import pytest
@@ -180,7 +181,8 @@ def test_only_a_crash_uses_a_try_unless_the_step_runs_at_most_once(tmp_path, sta
             process = start.workers.start_app("long_step:app", "-j", "2", "--grace", "0")
             start.workers.wait_for("begun", begun)
             assert begun == 2 or "StepInterrupted" in queue.wait(once, 20).error
-            process.send_signal(stop)
+            # A worker that outlives its supervisor hands its jobs back, which is no crash.
+            (os.killpg if stop == signal.SIGKILL else os.kill)(process.pid, stop)
             process.wait(20)
         start.workers.start_app("long_step:app")
         assert "StepInterrupted" in queue.wait(twice, 20).error
