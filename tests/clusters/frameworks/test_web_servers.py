@@ -68,7 +68,7 @@ def test_gunicorn(check, listener, worker, loading):
     )
 
 
-@pytest.mark.skipif(not shutil.which(UWSGI), reason="requires pip install uwsgi")
+@pytest.mark.skipif(not shutil.which(UWSGI), reason="requires pip install pyuwsgi")
 @pytest.mark.parametrize("loading", [["--lazy-apps"], []], ids=["lazy", "preloaded"])
 def test_uwsgi(check, listener, loading):
     paths = ROOT, *(path for path in sys.path if path.endswith("-packages"))
