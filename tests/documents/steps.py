@@ -85,7 +85,11 @@ STEPS: dict[str, dict[str, Step]] = {
         ),
     },
     "docs/operating/console.md": {"telnet": Step(before="start_node", is_dialogue=True)},
-    "docs/start/concepts.md": {"raftd jobs": Step(before="is_ready localhost:11303 || start_node")},
+    "docs/start/concepts.md": {
+        "raftd jobs": Step(
+            before="is_ready localhost:11303 || start_node; raftd put shop.send_receipt {}"
+        )
+    },
     "docs/operating/dashboard.md": {
         "raftd tls client": Step(before="configure a b c; raftd tls init --config cluster.yaml"),
         # Without a terminal, the password must be an option.
@@ -258,7 +262,10 @@ STEPS: dict[str, dict[str, Step]] = {
     "docs/frameworks/taskiq.md": {
         "pip install": _INSTALL,
         "taskiq": Step(
-            before="start_node; save_files taskiq",
+            # Taskiq sets up no log in the processes of a fork server.
+            before="start_node; save_files taskiq; "
+            "echo 'import logging; logging.basicConfig()' >>shop.py; "
+            """echo 'logging.getLogger("taskiq").setLevel("INFO")' >>shop.py""",
             until="grep 'Listening started' $OUTPUT",
             after="WORKER_LOG=$OUTPUT",
         ),

@@ -5,6 +5,7 @@
 The offline checks need no node. The online checks use the node of `node-1.yaml` and $RAFTD_URL.
 """
 
+import asyncio
 import os
 import select
 import selectors
@@ -22,7 +23,7 @@ from click.testing import CliRunner
 from tests.packages.common.system.macos.sitecustomize import ONLY_LINUX, imitate_macos, remove_names
 
 #: Libraries that choose their implementation on import. They keep the one for Linux.
-LIBRARIES = """asyncio click._termui_impl concurrent.futures.process getpass rich.console rich.live
+LIBRARIES = """click._termui_impl concurrent.futures.process getpass rich.console rich.live
     rich.progress ssl tempfile twisted.application.service twisted.internet.epollreactor
     twisted.internet.ssl twisted.logger twisted.protocols.tls uuid zoneinfo"""
 #: O_NONBLOCK and AF_UNIX remain, because the Linux versions of the libraries use them.
@@ -83,6 +84,7 @@ def imitate(platform):
     if platform == "darwin":
         imitate_macos()
         return
+    asyncio.new_event_loop().close()  # the first loop chooses the kind of all later ones
     sys.platform = platform
     remove_names(ONLY_LINUX)
     remove_names(ONLY_UNIX)

@@ -51,6 +51,6 @@ def test_tubes_shows_recent_figures(raftd, queue, tube):
     queue.reserve(tube).delete()
     wait_for(lambda: queue.figures(tube)[tube].completed, 60, "the next sample")
     (row,) = (line.split() for line in raftd("tubes").stdout.splitlines() if tube in line)
-    assert (row[6], row[7].count("/"), row[8].count("/")) == ("50.0%", 1, 1)
+    assert (row[7], row[8].count("/"), row[9].count("/")) == ("50.0%", 1, 1)
     rows = json.loads(raftd("tubes --json-array").stdout)
     assert [row["recent"]["failed_share"] for row in rows if row["name"] == tube] == [0.5]

@@ -41,5 +41,5 @@ class Tracker(logging.Handler):
 
 
 # The other frameworks log each exception of a task themselves, even if its job does not die.
-for name in "raftd", "django.tasks", "django_tasks":
+for name in "raftd", "django_tasks":
     logging.getLogger(name).addHandler(Tracker(logging.ERROR))

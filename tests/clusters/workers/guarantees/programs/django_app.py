@@ -7,10 +7,17 @@ import runpy
 import django
 
 from tests.clusters.application.django_settings import INSTALLED_APPS, SECRET_KEY  # noqa: F401
-from tests.clusters.workers.guarantees.programs.common import fail_once, run
+from tests.clusters.workers.guarantees.programs.common import Tracker, fail_once, run
 
 os.environ["DJANGO_SETTINGS_MODULE"] = __name__
 TASKS = runpy.run_module("printed", {"functools": functools, "task": print})["TASKS"]
+#: Django removes the handlers that its loggers have before its setup.
+LOGGING = {
+    "version": 1,
+    "disable_existing_loggers": False,
+    "handlers": {"tracker": {"()": Tracker, "level": "ERROR"}},
+    "loggers": {"django.tasks": {"handlers": ["tracker"]}},
+}
 
 
 def __getattr__(name):
