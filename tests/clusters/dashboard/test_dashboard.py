@@ -769,5 +769,16 @@ def test_late_reply_does_not_replace_the_current_page(cluster, open_page, view, 
     assert "first page" in page.locator("tbody").last.inner_text()
 
 
+def test_view_can_be_chosen_before_the_session_is_known(cluster, open_page):
+    page, held = open_page(get_origin(cluster, 1), "healthz", allow_errors=True), []
+    page.route("**/v1/session", lambda route: held.append(route), times=1)
+    page.goto(get_origin(cluster, 1))
+    wait_for(lambda: page.evaluate("true") and held)
+    page.goto(f"{get_origin(cluster, 1)}/#/users")
+    page.evaluate("new Promise(requestAnimationFrame)")
+    held[0].continue_()
+    page.get_by_role("heading", name="Users", exact=True).wait_for()
+
+
 def get_page_number(page: Any) -> int:
     return int(page.locator(".pager span").inner_text().removeprefix("page "))

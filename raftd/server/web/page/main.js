@@ -63,6 +63,7 @@ function decode(part) {
 }
 
 function show() {
+  if (!state.session) return; // `begin` shows the view
   const [name, ...rest] = parseLocation();
   state.view = Object.hasOwn(VIEWS, name) ? VIEWS[name](...rest) : unknownView();
   state.name = name;
