@@ -45,11 +45,18 @@ else:
         """Do nothing: macOS lacks posix_fadvise."""
 
 
-if sys.platform == "linux" and hasattr(os, "memfd_create"):  # a build for an old glibc lacks it
+if sys.platform == "linux":
+    import ctypes
+
+    #: Builds of Python for an old glibc, such as conda's, lack `os.memfd_create`.
+    _memfd_create = ctypes.CDLL(None, use_errno=True).memfd_create
+    _MFD_CLOEXEC = 1
 
     def create_unnamed(label: str) -> int:
         """Return the descriptor of an empty file. A container may have no writable directory."""
-        return os.memfd_create(label)
+        if (descriptor := int(_memfd_create(label.encode(), _MFD_CLOEXEC))) < 0:
+            raise OSError(number := ctypes.get_errno(), os.strerror(number))
+        return descriptor
 
     @contextmanager
     def provide_path(data: bytes) -> Iterator[str]:
