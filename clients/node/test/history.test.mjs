@@ -100,3 +100,12 @@ test("a pattern finds and erases a customer's jobs, and waits for those that run
   assert.deepEqual(await idsOf(queue.findJobs("shop.*")), [other]);
   await assert.rejects(queue.erase("shop.*", { headers: {} }), Refused);
 });
+
+test("an erasure names the parents that stay", async (t) => {
+  const queue = cluster.connect(t);
+  const headers = { tenant: "17" };
+  const parent = await queue.openParent("report", { json: 1 });
+  await queue.put("report", { json: 2, headers, parent });
+  await assert.rejects(queue.erase("report", { headers }), new RegExp(`a child.*: ${parent}$`));
+  assert.deepEqual(await idsOf(queue.findJobs("report")), [parent]);
+});
