@@ -41,8 +41,8 @@ const MAX_NAME_LENGTH = 200;
 const ERASURE_PAUSE_MS = 500;
 const NEEDS_MANAGE =
   "it needs the right manage on the whole pattern, and on the tubes of dead letters and children";
-const LOSE_A_CHILD =
-  "these jobs lose a child, and can keep its result or error until they end or are deleted";
+const ANCESTORS =
+  "these ancestors stay, or their records, and can have a copy of a result or error";
 const OPTIONS = ["name", "timeoutMs", "logger", "tracing", "token", "user", "password", "tls"];
 const SEARCH = ["state", "outcome", "newestFirst", "body", "error", "headers", "group"];
 const OUTCOMES = ["any", "done", "dead", "cancelled", "expired", "removed"];
@@ -358,7 +358,7 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
         for (const id of step.parents) parents.add(id);
       }
       const incomplete = `the erasure is incomplete (jobs erased: ${done})`;
-      const remark = parents.size ? `; ${LOSE_A_CHILD}: ${[...parents].join(", ")}` : "";
+      const remark = parents.size ? `; ${ANCESTORS}: ${[...parents].join(", ")}` : "";
       if (!running && isDenied) throw new NotAuthorized(`${incomplete}: ${NEEDS_MANAGE}${remark}`);
       if (!running && remark) throw new RaftdError(incomplete + remark);
       if (!running) return done;

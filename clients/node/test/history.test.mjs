@@ -106,6 +106,6 @@ test("an erasure names the parents that stay", async (t) => {
   const headers = { tenant: "17" };
   const parent = await queue.openParent("report", { json: 1 });
   await queue.put("report", { json: 2, headers, parent });
-  await assert.rejects(queue.erase("report", { headers }), new RegExp(`a child.*: ${parent}$`));
+  await assert.rejects(queue.erase("report", { headers }), new RegExp(`ancestors.*: ${parent}$`));
   assert.deepEqual(await idsOf(queue.findJobs("report")), [parent]);
 });

@@ -18,9 +18,7 @@ from raftd.protocol.schema.operations import Erase
 PAUSE_S = 0.5
 #: An id that selects nothing, so that an empty selection still learns of missing rights.
 _NO_JOB = 1 << 49
-_LOSE_A_CHILD = (
-    "these jobs lose a child, and can keep its result or error until they end or are deleted: "
-)
+_ANCESTORS = "these ancestors stay, or their records, and can have a copy of a result or error: "
 
 
 class ErasureScans:
@@ -76,7 +74,7 @@ class ErasureScans:
             incomplete = f"the erasure would be incomplete (jobs to erase: {self.done})"
         if self._running and time.monotonic() < self._deadline_s:
             return True
-        parents = _LOSE_A_CHILD + ", ".join(map(str, sorted(self._parents)))
+        parents = _ANCESTORS + ", ".join(map(str, sorted(self._parents)))
         remark = f"; {parents}" if self._parents else ""
         if self._running:
             raise TimedOut(

@@ -359,7 +359,7 @@ class Erased(_Reply, frozen=True, tag=120):
 
     `done` jobs were erased, and `running` jobs only cancelled. With `is_denied`, the user may not
     manage all tubes of the pattern, or the tube of a dead letter or a descendant. `parents` are the
-    jobs that stay, and have lost a child.
+    ancestors of erased jobs that stay, or whose record with an error stays.
     """
 
     since = 13

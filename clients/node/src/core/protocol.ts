@@ -705,7 +705,7 @@ export interface Erased {
   readonly done: number;
   readonly running: number;
   readonly isDenied: boolean;
-  /** The jobs that stay, and have lost a child. */
+  /** The ancestors that stay, or whose records do. */
   readonly parents: readonly number[];
   readonly after: number | null;
 }

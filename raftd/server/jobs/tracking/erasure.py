@@ -105,7 +105,7 @@ class _Step:
     def __init__(self, queue: Queue, session: AnySession, operation: Erase, allowed: Tubes) -> None:
         self.selector = Selector(operation, allowed)
         self.done = self.running = 0
-        #: The parents that stay. They keep their copies of results, or a replay would diverge.
+        #: The ancestors that stay. They keep their copies of results, or a replay would diverge.
         self.parents: set[int] = set()
         self.is_denied = not allowed.covers(operation.tubes)
         self._queue, self._session = queue, session
@@ -158,12 +158,18 @@ class _Step:
         self.is_denied |= not is_allowed
         return is_allowed
 
+    def _may_keep_copy(self, id: int) -> bool:
+        """Return whether an ancestor stays, or its record, whose error can quote a child's."""
+        queue, record = self._queue, self._queue.policies.history.by_id.get(id)
+        if id not in queue.jobs and not (record and record.error):
+            return False
+        return not any(self.selector.selects(id, trace) for trace in _list_traces(queue, id))
+
     def _erase(self, id: int) -> None:
         queue, job = self._queue, self._queue.jobs.get(id)
         sources = chain(*(lineages.decode(trace.lineage) for trace in _list_traces(queue, id)))
-        parent = max((source.id for source in sources if source.id != id), default=0)
-        if parent in queue.jobs and not self.selector.selects(parent, *_list_traces(queue, parent)):
-            self.parents.add(parent)
+        ancestors = {source.id for source in sources} - self.parents - {id}
+        self.parents.update(filter(self._may_keep_copy, ancestors))
         if self._is_dry_run:
             self.done += 1
         elif job is not None and job.state is JobState.RESERVED:

@@ -116,8 +116,8 @@ class Erase(s.Input):
 class Erased(Struct):
     """The result of one step. `more`: repeat the request with this `after`. `running`: the jobs
     that were only cancelled; repeat the whole erasure when they have ended. `denied`: something
-    may be left, because the user cannot manage its tube. `parents`: the jobs that stay and have
-    lost a child, whose result or error they can have copied."""
+    may be left, because the user cannot manage its tube. `parents`: the ancestors of erased jobs
+    that stay, or whose records do. They can have a copy of a result or an error."""
 
     done: int
     running: int

@@ -109,7 +109,7 @@ def test_erasure_waits_for_a_running_job(queue, tube):
     ("is_denied", "parents", "error", "cause"),
     [
         (True, (7,), NotAuthorized, "it needs the right.*: 7$"),
-        (False, (7, 9), RaftdError, "these jobs.*: 7, 9$"),
+        (False, (7, 9), RaftdError, "these ancestors.*: 7, 9$"),
     ],
 )
 def test_erasure_fails_at_its_end_if_it_has_left_something(is_denied, parents, error, cause):

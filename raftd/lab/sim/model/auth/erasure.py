@@ -47,9 +47,10 @@ def erase(
     parents = set()
 
     def erase_job(id: int) -> bool:
-        parent = max((each for each, _, _ in _find_traces(model, id)[1] if each != id), default=0)
-        if parent in model.jobs and not is_selected(_find_traces(model, parent)[1]):
-            parents.add(parent)
+        for other, _, _ in _find_traces(model, id)[1]:
+            has_copy = other in model.jobs or model.history.get(other, {}).get("error")
+            if other != id and has_copy and not is_selected(_find_traces(model, other)[1]):
+                parents.add(other)
         return _erase_job(model, key, id, is_dry_run)
 
     if after < _FIRST_ID_CURSOR:

@@ -151,6 +151,23 @@ def test_parent_that_stays_is_reported(step, parents, has_ended):
     assert (reply.done, reply.parents) == (1, parents)
 
 
+@pytest.mark.parametrize(("has_failed", "parents"), [(True, (1, 2)), (False, (1,))])
+def test_further_ancestors_and_records_with_an_error_are_reported(has_failed, parents):
+    queue = Erasures(mail=KEPT)
+    id = queue.add("reserved")
+    for headers in (), ADA:
+        id = queue.store(id, "child:a", b"", child=o.Put("mail", [JOB], headers=headers)).child
+        queue.reserve()
+    queue.complete(id, "")
+    if has_failed:
+        queue.request(o.Bury([(2, 0)], error="ada@"))
+        queue.cancel(2)
+    else:
+        queue.complete(2, "")
+    reply = queue.request(replace(BY_HEADER, after=queue.request(BY_HEADER).after))
+    assert (2 in queue.machine.jobs, reply.parents) == (False, parents)
+
+
 def test_steps_are_bounded_and_a_named_job_goes_last():
     queue = Erasures()
     parent = queue.add(open_ms=HOUR_MS)
