@@ -82,14 +82,15 @@ def test_node_without_the_needed_log_entries_receives_a_snapshot(tmp_path):
         cluster.kill(stopped)
         client = cluster.client(cluster.leader())
         later = put_many(client, 300, 10_000)
-        delete_many(client, put_many(client, 300, 10_000))
-        wait_for(
-            lambda: (
-                read_log(cluster, cluster.leader()).count("wrote a snapshot of the state at entry")
-                >= 3
-            ),
-            description="snapshots",
-        )
+        deleted: list[int] = []
+
+        def fill_log() -> bool:
+            """All entries that arrive while a snapshot is written cause only one more."""
+            delete_many(client, ids := put_many(client, 300, 10_000))
+            deleted.extend(ids)
+            return read_log(cluster, cluster.leader()).count("wrote a snapshot of the state") >= 3
+
+        wait_for(fill_log, description="snapshots")
         cluster.start(stopped)
         applied = int(client.stats()["applied-index"])
         wait_for(
@@ -101,7 +102,7 @@ def test_node_without_the_needed_log_entries_receives_a_snapshot(tmp_path):
         stats = client_of_stopped.stats()
         assert (stats["current-jobs-ready"], stats["total-jobs"]) == (
             str(len(first) + len(later)),
-            "610",
+            str(len(first) + len(later) + len(deleted)),
         )
         assert client_of_stopped.reserve(0)[0] == first[0]
         # the node can start from the snapshot that it received
