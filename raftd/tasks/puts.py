@@ -1,9 +1,12 @@
 """The put of one call of a task, and the blocks that collect such puts until they succeed."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import closing, suppress
 from contextvars import ContextVar
 from functools import partial
+from itertools import groupby
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from raftd.client import (
@@ -12,6 +15,7 @@ from raftd.client import (
     Duration,
     Key,
     RaftdError,
+    Refused,
     Successor,
     UniquePutResult,
     internal,
@@ -21,6 +25,8 @@ from raftd.client.calls.arguments import positive_milliseconds
 from raftd.client.calls.base import Call
 from raftd.client.calls.put_options import AllOptions, JobOptions, KeyedOptions, UniqueOptions
 from raftd.client.calls.tracing import trace_put
+from raftd.client.errors import CONNECTION_ERRORS
+from raftd.common.limits import MAX_JOBS_PER_PUT
 from raftd.tasks.clients import SharedClients
 from raftd.tasks.initial_policy import InitialPolicy
 from raftd.work.integrations.transactions import Transaction, call_after_commits, find_transactions
@@ -72,13 +78,14 @@ class Put(NamedTuple):
             raise TypeError(f"{name} requires the option unique")
         return self
 
-    def to_call(self) -> Call[UniquePutResult]:
-        """Raises Refused for an invalid option."""
+    def to_call(self, run: Sequence[Put] = ()) -> Call[UniquePutResult]:
+        """Return the call for this put, or for a `run` of plain puts like it. Raises Refused."""
         options: Any = self.options
         if "open_for" in options:
             open_ms = positive_milliseconds("open_for", options["open_for"])
             options = options | AllOptions(open_ms=open_ms)
-        return trace_put(put_calls.put_unique(self.tube, self.body, options))
+        bodies = [put.body for put in run or [self]]
+        return trace_put(put_calls.put_and_report(self.tube, bodies, options))
 
     @property
     def is_plain(self) -> bool:
@@ -90,6 +97,75 @@ class Put(NamedTuple):
             name: value for name, value in self.options.items() if name not in _SENT_ONCE
         }
         return Successor(self.tube, self.body, **options)
+
+
+#: Maximum size in bytes of the bodies of a run. With their traits, they still fit in one put.
+_MAX_RUN_BYTES = 256 << 10
+#: A run of this many puts saves more time than the later puts lose by waiting for its reply.
+_LONG_RUN = 64
+
+_ALL_BUT_BODY = attrgetter("clients", "tube", "options")
+
+
+class _Request[ClientT](NamedTuple):
+    """The call that stores `puts`."""
+
+    puts: list[Put]
+    client: ClientT
+    call: Call[Any]
+
+
+def _split_runs(puts: list[Put]) -> Iterator[list[Put]]:
+    """Yield the puts of each request. A *run* of puts that differ only in their body shares one."""
+    remaining = len(puts)
+    for _, similar in groupby(puts, _ALL_BUT_BODY):
+        for run in _split_by_size(similar):
+            remaining -= len(run)
+            if run[0].is_plain and (len(run) >= _LONG_RUN or not remaining):
+                yield run
+            else:
+                yield from ([put] for put in run)
+
+
+def _split_by_size(puts: Iterator[Put]) -> Iterator[list[Put]]:
+    run: list[Put] = []
+    size_bytes = 0
+    for put in puts:
+        if run and (len(run) == MAX_JOBS_PER_PUT or size_bytes + len(put.body) > _MAX_RUN_BYTES):
+            yield run
+            run, size_bytes = [], 0
+        run.append(put)
+        size_bytes += len(put.body)
+    yield run
+
+
+def _send_in_order[ClientT](
+    requests: list[_Request[ClientT]], outcomes: list[Any]
+) -> Generator[list[tuple[ClientT, Call[Any]]], list[Any]]:
+    """Yield the calls to send together, and receive the result or the error of each.
+
+    `outcomes` receives an item for each put. The puts are independent, so those of a rejected run
+    are repeated one by one. To keep their order, no later put is sent until a run has its reply. In
+    an outage, the unsent puts share its error, instead of each waiting for its own timeout.
+    """
+    start = 0
+    try:
+        for end, (puts, client, _) in enumerate(requests, 1):
+            if len(puts) == 1 and end < len(requests):
+                continue
+            calls, start = [(each.client, each.call) for each in requests[start:end]], end
+            *singles, last = yield calls
+            outcomes += singles
+            if len(puts) > 1 and isinstance(last, Refused):
+                outcomes += yield [(client, put.to_call()) for put in puts]
+            else:
+                outcomes += [last] * len(puts)
+            if isinstance(error := outcomes[-1], CONNECTION_ERRORS):
+                outcomes += [error for each in requests[end:] for _ in each.puts]
+                return
+    finally:
+        for unsent in requests[start:]:
+            unsent.call.interrupted()
 
 
 #: The name of the step whose function is running, or "".
@@ -120,14 +196,30 @@ class Block:
         call_after_commits(self._find_transactions(), partial(self.add, [put]))
 
     async def send(self, puts: list[Put]) -> None:
-        """Put jobs without waiting for each other's commits. Raises the first error."""
-        calls = [(await put.find_client(), put.to_call()) for put in puts]
-        replies = (internal.call_async(client, call) for client, call in calls)
-        self._check(puts, await asyncio.gather(*replies, return_exceptions=True))
+        """Put jobs in their order, each of which can be rejected. Raises the first error."""
+        requests = [
+            _Request(run, await run[0].find_client(), run[0].to_call(run))
+            for run in _split_runs(puts)
+        ]
+        outcomes: list[Any] = []
+        with closing(_send_in_order(requests, outcomes)) as steps, suppress(StopIteration):
+            calls = next(steps)
+            while True:
+                replies = (internal.call_async(client, call) for client, call in calls)
+                calls = steps.send(await asyncio.gather(*replies, return_exceptions=True))
+        self._check(puts, outcomes)
 
     def send_sync(self, puts: list[Put]) -> None:
-        calls = [(put.find_client_sync(), put.to_call()) for put in puts]
-        self._check(puts, internal.call_all(calls))
+        requests = [
+            _Request(run, run[0].find_client_sync(), run[0].to_call(run))
+            for run in _split_runs(puts)
+        ]
+        outcomes: list[Any] = []
+        with closing(_send_in_order(requests, outcomes)) as steps, suppress(StopIteration):
+            calls = next(steps)
+            while True:
+                calls = steps.send(internal.call_all(calls))
+        self._check(puts, outcomes)
 
     def _check(self, puts: list[Put], outcomes: list[Any]) -> None:
         if errors := [outcome for outcome in outcomes if isinstance(outcome, BaseException)]:

@@ -99,7 +99,12 @@ def put_one(tube: str, body: bytes, options: AllOptions) -> Call[int]:
 
 def put_unique(tube: str, body: bytes, options: AllOptions) -> Call[UniquePutResult]:
     """Put a job, unless the tube has a job with the key in `options["unique"]`."""
-    operation = to_put(tube, [body], options)
+    return put_and_report(tube, [body], options)
+
+
+def put_and_report(tube: str, bodies: list[bytes], options: AllOptions) -> Call[UniquePutResult]:
+    """Put jobs, and return the first id and whether that job is new."""
+    operation = to_put(tube, bodies, options)
     return _to_call(operation, lambda reply: UniquePutResult(reply.first, not reply.is_repeat))
 
 

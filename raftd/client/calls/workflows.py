@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 from functools import partial
+from itertools import batched, groupby
 from typing import Unpack
 
 from msgspec import UNSET
@@ -25,7 +26,7 @@ from raftd.client.errors import (
 )
 from raftd.client.results import GroupStats, HasBody, JobResult
 from raftd.client.retry import Duration
-from raftd.common.limits import MAX_GROUPS_LISTED
+from raftd.common.limits import MAX_GROUPS_LISTED, MAX_JOBS_PER_PUT
 from raftd.protocol.schema import operations
 from raftd.protocol.schema import replies as r
 from raftd.protocol.wire import client as w
@@ -74,17 +75,23 @@ class Successor(HasBody):
 
 
 def to_puts(successors: Iterable[Successor]) -> list[operations.Put]:
-    """Return the puts that create `successors`. Raises Refused."""
+    """Return the puts that create `successors`, with one for similar neighbors. Raises Refused."""
     if not isinstance(successors, Iterable):
         raise Refused(f"put must be a list of successors, not {type(successors).__name__}")
     puts = []
-    for job in successors:
-        if not isinstance(job, Successor):
-            raise Refused(f"put must contain Successor objects, not {type(job).__name__}")
-        options = check_options(job.options, SuccessorOptions) | {"parent": job.parent}
-        puts.append(put := put_calls.to_put(job.tube, [job.body], options))
-        check(put)
+    for (tube, parent, given), similar in groupby(successors, _describe_successor):
+        options = check_options(given, SuccessorOptions) | {"parent": parent}
+        for run in batched(similar, 1 if "unique" in given else MAX_JOBS_PER_PUT, strict=False):
+            puts.append(put := put_calls.to_put(tube, [job.body for job in run], options))
+            check(put)
     return puts
+
+
+def _describe_successor(job: object) -> tuple[str, int, SuccessorOptions]:
+    """Return all of a successor but its body. Raises Refused."""
+    if not isinstance(job, Successor):
+        raise Refused(f"put must contain Successor objects, not {type(job).__name__}")
+    return job.tube, job.parent, job.options
 
 
 def delete(

@@ -8,7 +8,9 @@ from unittest.mock import patch
 
 import pytest
 
-from raftd.client import AsyncClient, Client, RaftdError, TubeFull
+from raftd.client import AsyncClient, Client, RaftdError, TubeFull, Unreachable, internal
+from raftd.client.core.pending_requests import Requests
+from raftd.protocol.schema.operations import DeleteAndPut, Put
 from raftd.tasks import App, step_sync
 from raftd.tasks.attempt import RunningTask
 from raftd.testing import run_tasks
@@ -92,6 +94,73 @@ def test_rejected_put_does_not_stop_the_others_of_a_batch(app, queue, index, in_
         in_batch(lambda: [task.put_on_success(1) for task in (index, index, other)])
     assert raised.value.__notes__ == ["2 of the 3 jobs of the batch have been put."]
     assert list_ids(queue, other) == [1]
+
+
+@pytest.fixture
+def sent(monkeypatch):
+    """The operations that clients have sent."""
+    operations, write = [], Requests._write
+
+    def record(core, pending, now_s):
+        operations.append(pending.operation)
+        write(core, pending, now_s)
+
+    monkeypatch.setattr(Requests, "_write", record)
+    return operations
+
+
+def count_jobs(operations):
+    return [len(each.jobs) for each in operations if type(each) is Put]
+
+
+def test_consecutive_jobs_of_a_batch_share_a_put(queue, index, in_batch, sent):
+    tagged = index.using(headers={"tenant": "one"})
+    tasks = [index] * 1_100 + [tagged] * 2 + [index.using(key=index.tube)] + [index] * 3
+    in_batch(lambda: [task.put_on_success(id) for id, task in enumerate(tasks)])
+    assert count_jobs(sent) == [1_000, 100, 1, 1, 1, 3]
+    assert list_ids(queue, index) == list(range(len(tasks)))
+
+
+def test_large_jobs_of_a_batch_are_divided_among_puts(app, in_batch, sent):
+    store = app.task(name="store")(lambda text: None)
+    in_batch(lambda: [store.put_on_success("x" * 4_000) for _ in range(300)])
+    assert count_jobs(sent) == [65, 65, 65, 65, 40]
+
+
+def test_jobs_of_a_rejected_put_are_repeated_before_later_jobs(app, queue, index, in_batch):
+    other = app.task(name="other")(lambda id: None)
+    queue.set_policy(index.tube, {"max_jobs": 70})
+    with pytest.raises(TubeFull) as raised:
+        in_batch(lambda: [*map(index.put_on_success, range(80)), other.put_on_success(1)])
+    assert raised.value.__notes__ == ["71 of the 81 jobs of the batch have been put."]
+    assert list_ids(queue, index) == list(range(70))
+    assert max(job.id for job in queue.find(index.tube)) < next(queue.find(other.tube)).id
+
+
+def test_batch_waits_for_one_timeout_in_an_outage(index, monkeypatch):
+    rounds = []
+
+    def fail(calls):
+        rounds.append(calls)
+        return [Unreachable("no node")] * len(calls)
+
+    monkeypatch.setattr(internal, "call_all", fail)
+    with pytest.raises(Unreachable), index.app.batch():
+        list(map(index.put_on_success, range(3_000)))
+    assert len(rounds) == 1
+
+
+def test_consecutive_successors_share_a_put(app, queue, index, sent):
+    @app.task
+    def fan_out() -> None:
+        for id in range(100):
+            index.using(delay=60 + id // 70).put_on_success(id)
+
+    fan_out.put_sync()
+    run_tasks(app.url, app)
+    (step,) = (each for each in sent if type(each) is DeleteAndPut)
+    assert count_jobs(step.puts) == [70, 30]
+    assert list_ids(queue, index) == list(range(100))
 
 
 def test_jobs_of_an_inner_batch_wait_for_the_outer_batch(app, queue, index, in_batch):
