@@ -12,6 +12,7 @@ from raftd.common.limits import MAX_JOBS_PER_PUT
 from raftd.tasks.middleware import RunningJob
 from raftd.tasks.puts import Block, Put, current_step, find_block
 from raftd.tasks.workflows.branches import Branches
+from raftd.tasks.workflows.journal import Effect
 from raftd.tasks.workflows.workflow import Workflow
 from raftd.work import DeadLetter, Snooze
 from raftd.work.integrations.transactions import find_transactions
@@ -61,8 +62,7 @@ class RunningTask(Block):
         self.pause: Snooze | None = None
         #: The asyncio tasks of an `async def` function.
         self.branches: Branches | None = None
-        #: The first put or message outside of steps, which each wake would repeat.
-        self.effect = ""
+        self._effect = Effect()
         self._outer_error = sys.exception()
         self.job = job
         self.failure = failure
@@ -76,7 +76,12 @@ class RunningTask(Block):
         if self.workflow is None:
             is_dead_letter = self.failure is not None
             self.workflow = Workflow(
-                self.job, self.branches, self._may_retry, is_dead_letter, self._outer_error
+                self.job,
+                self.branches,
+                self._may_retry,
+                is_dead_letter,
+                self._outer_error,
+                self._effect,
             )
         return self.workflow
 
@@ -84,8 +89,8 @@ class RunningTask(Block):
         self.note_effect(f"the put into {tube}")
 
     def note_effect(self, effect: str) -> None:
-        if not (self.effect or current_step.get()):
-            self.effect = effect
+        if not (self._effect.description or current_step.get()):
+            self._effect.description = effect
 
     @property
     def is_in_transaction(self) -> bool:

@@ -151,7 +151,7 @@ class TaskHandler:
         finally:
             _watch_puts(None)
         if task.workflow is not None:
-            task.pause = run_now(task.workflow.conclude(raised, task.effect))
+            task.pause = run_now(task.workflow.conclude(raised))
         return self._encode_result(task, value)
 
     async def _call_async(self, job: AsyncJob) -> bytes:
@@ -174,7 +174,7 @@ class TaskHandler:
             with suppress(ValueError):  # the garbage collector closes a task in another context
                 scope.reset(outer)
         if task.workflow is not None:
-            task.pause = await task.workflow.conclude(raised, task.effect)
+            task.pause = await task.workflow.conclude(raised)
         return self._encode_result(task, value)
 
     def _start(self, task: RunningTask) -> dict[str, Any]:

@@ -194,6 +194,10 @@ export class Attempt implements JobContext, RunnerHost {
     return this.host.subscription.isStopping;
   }
 
+  get hasWaitingJobs(): boolean {
+    return this.host.subscription.hasWaitingJobs;
+  }
+
   send<T>(request: Request<T>): Promise<T | RaftdError> {
     return new Promise((done) => this.host.subscription.send(request, done));
   }

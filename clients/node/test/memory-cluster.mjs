@@ -129,7 +129,7 @@ export class MemoryCluster {
           0,
           body,
         ]);
-        return [0, all.slice(fields[1]), all.length];
+        return [0, all.slice(fields[1]), all.length, !this.#isCancelled && now % 500 < 400];
       }
       case WAIT:
         return [0, this.#children[fields[0] - 2].outcome, "t", 0, Buffer.from("1"), "failed"];

@@ -144,6 +144,10 @@ class Run {
       return interpreter.body(body, { loops: "", signal: new AbortController().signal });
     };
     this.cluster = new MemoryCluster(handler, { crashAt, latencyMs: 1 + 2 * (seed % 3) });
+    // With this many checkpoints, the job stays in its worker during most short waits.
+    for (let number = 0; seed % 2 && number < 100; number++) {
+      this.cluster.checkpoints.set(`signal:unread-${number}`, { at: 0, body: Buffer.from("1") });
+    }
   }
 
   expect(condition, problem) {

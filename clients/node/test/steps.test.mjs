@@ -39,6 +39,21 @@ async function startApproved(t, failures) {
 
 // -- the course of a workflow ---------------------------------------------------------------------
 
+test("a job with many checkpoints stays during short sleeps, until another job waits", async (t) => {
+  const s = new Scenario(t);
+  let [attempts, turns] = [0, 0];
+  await s.start(async (job) => {
+    attempts++;
+    await Promise.all(Array.from({ length: 100 }, () => job.step("fill", () => 0)));
+    while (!(await job.step("poll", () => ++turns && s.count("x")))) await job.sleep("pause", 120);
+  });
+  await until(() => turns > 3);
+  assert.equal(attempts, 1);
+  await s.queue.put(s.childTube, { json: "x" });
+  await s.end();
+  assert.deepEqual([attempts, s.warnings], [2, []]);
+});
+
 test("a job waits without a worker, and continues where it stopped", async (t) => {
   const s = new Scenario(t);
   await s.start((job) => order(s, job), { history: true });

@@ -22,6 +22,8 @@ _TOO_LARGE = (
     f"{MAX_JOURNAL_BYTES >> 20} MiB; store large data elsewhere, and continue a long loop in a new "
     "job"
 )
+#: More checkpoints than a job can have.
+_BEYOND_ALL = MAX_JOURNAL_BYTES
 
 
 def write(
@@ -113,6 +115,15 @@ def read(
         lambda id: w.CheckpointsRequest(id, job, after, body_bytes, includes_history),
         w.CheckpointsFound,
         convert,
+    )
+
+
+def ask_to_stay(job: operations.JobAndToken) -> Call[tuple[bool, int]]:
+    """Read whether a job may stay reserved during a short wait, and its number of checkpoints."""
+    return Call(
+        lambda id: w.CheckpointsRequest(id, job[0], _BEYOND_ALL, token=job[1]),
+        w.CheckpointsFound,
+        lambda reply: (reply.may_stay, reply.total),
     )
 
 

@@ -9,7 +9,7 @@ the same path:
 2. New work starts only when no operation can return.
 
 An operation that cannot return parks its branch. When all branches are parked, the job is
-suspended, and `Halted` unwinds the function.
+suspended, and `Halted` unwinds the function. `stays.py` can spare it that for a short wait.
 
 Read `journal.py`, which has these rules, and `tries.py`, which has those for a failing step.
 Neither does I/O. `workflow.py` and `steps.py` do the work of the operations, with the requests in

@@ -107,6 +107,13 @@ class Operation:
         self.state, self.awaits, self.end_s, self.child = State.WAITING, awaits, end_s, child
 
 
+@dataclass(slots=True)
+class Effect:
+    """The first put or message of an attempt outside of steps, which each wake would repeat."""
+
+    description: str = ""
+
+
 class AttemptJournal:
     """The state of the steps in one attempt of a job in `tube`.
 

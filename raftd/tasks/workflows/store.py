@@ -67,6 +67,14 @@ class JournalStore:
         is_late = self.attempt is not None and self.attempt.is_late
         return is_late or self.job.lost or self.job.cancelled
 
+    @property
+    def is_worker_wanted(self) -> bool:
+        """Whether the worker has prefetched jobs, has no subscription, or is stopping."""
+        subscription = self.reservation.subscription
+        if subscription is None or subscription.ready or self.is_stopped:
+            return True
+        return self.attempt is not None and self.attempt.is_stopping
+
     def find_pause(self, needs_room: bool) -> Callable[[], Snooze] | None:
         """Return the verdict if the job or its worker cannot continue now."""
         job = self.job
@@ -91,6 +99,13 @@ class JournalStore:
                 page, after = await self._send(checkpoints.read(self.job.id, first))
                 for position, each in enumerate(page, first):
                     self._journal.add(position, each.name, each.body, self._now() - each.age)
+
+    async def ask_to_stay(self) -> bool:
+        """Return whether the job may stay reserved during a short wait, and read its signals."""
+        may_stay, count = await self._call(checkpoints.ask_to_stay(self.job.key))
+        if may_stay and count > len(self._journal.stored):
+            await self.load()
+        return may_stay
 
     async def read_outcome(self, child: int) -> JobResult | None:
         """Return the end of a child, or None if it has not ended. Raises ResultGone."""

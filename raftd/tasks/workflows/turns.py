@@ -18,6 +18,7 @@ from raftd.tasks.workflows.branches import Branch, Branches, describe_place, tic
 from raftd.tasks.workflows.errors import Cancelled, Halted
 from raftd.tasks.workflows.finally_blocks import is_in_finally
 from raftd.tasks.workflows.journal import AttemptJournal, Operation, State
+from raftd.tasks.workflows.stays import Stay
 from raftd.work import DeadLetter
 
 #: Seconds for which a foreign `await` delays the attempt, in a background task and in a branch.
@@ -41,8 +42,10 @@ class Turns:
 
     is_async = False
 
-    def __init__(self, journal: AttemptJournal) -> None:
+    def __init__(self, journal: AttemptJournal, stay: Stay, now: Callable[[], float]) -> None:
         self._journal = journal
+        self._stay = stay
+        self.now = now
         self._thread_id = threading.get_ident()
         self._lock = threading.Lock()
         self._names: set[str] = set()
@@ -52,8 +55,6 @@ class Turns:
         self._keeps: Callable[[Operation], bool] | None = None
         #: Whether a branch was awaiting a lock at the suspension. Another job may be holding it.
         self.awaits_lock = False
-
-    now = staticmethod(time.monotonic)
 
     @property
     def has_ended(self) -> bool:
@@ -79,13 +80,20 @@ class Turns:
 
     async def take(self, operation: Operation) -> None:
         """Return when an operation has returned, or may do its work. Raises Halted."""
-        with self._lock:
-            self._check_open(operation)
-            has_turn = self._journal.take_lone_turn(operation, self.now())
-            self._journal.remove(operation)
-        if not has_turn:
-            self.halted = self.halted or [operation]
-            raise Halted
+        while True:
+            with self._lock:
+                self._check_open(operation)
+                has_turn = self._journal.take_lone_turn(operation, self.now())
+                self._journal.remove(operation)
+            if has_turn:
+                return
+            if not self._stay.is_possible([operation]):
+                self.halted = self.halted or [operation]
+                raise Halted
+            if (now_s := self.now()) < self._stay.renewal_s:
+                time.sleep(max(0, min(operation.end_s, self._stay.renewal_s) - now_s))
+            else:
+                await self._stay.renew()
 
     def _check_open(self, operation: Operation) -> None:
         if self.halted is not None or (self._keeps is not None and not self._keeps(operation)):
@@ -115,16 +123,16 @@ class LoopTurns(Turns):
 
     is_async = True
 
-    def __init__(self, journal: AttemptJournal, branches: Branches) -> None:
-        super().__init__(journal)
-        self._branches = branches
+    def __init__(self, journal: AttemptJournal, stay: Stay, branches: Branches) -> None:
         self._loop = asyncio.get_running_loop()
-        self.now = self._loop.time
+        super().__init__(journal, stay, self._loop.time)
+        self._branches = branches
         self._users: dict[str, tuple[Branch, int]] = {}
         #: The branch of each open operation, and the cancellations that it had at the start.
         self._owners: dict[Operation, tuple[Branch, int]] = {}
         self._parked: dict[Operation, asyncio.Future[None]] = {}
         self._timer: asyncio.TimerHandle | None = None
+        self._renewal: asyncio.Task[None] | None = None
         #: Since when a foreign `await` has been delaying the attempt, and when to look again.
         self._delayed_since_s = self._patience_end_s = inf
         self._child_poll_s = 0.0
@@ -199,6 +207,8 @@ class LoopTurns(Turns):
         super().close()
         self._branches.on_settled = self._branches.on_timeout = None
         self._set_timer(inf)
+        if self._renewal is not None:
+            self._renewal.cancel()
         self._unwind()
 
     # -- the decisions once the function has settled ----------------------------------------------
@@ -215,11 +225,28 @@ class LoopTurns(Turns):
             for operation in turns:
                 self._resume(operation)
         elif journal.is_stuck and self._patience_end_s == inf and self._may_halt():
-            self._halt()
+            self._check_timeouts()
+            if self._stay.is_possible(journal.list_open()):
+                self._wait_in_worker(now_s)
+            else:
+                self._halt()
             return
         elif self._branches.is_cancelling and not journal.list_open():
             self._branches.cancel_blocked()
         self._set_timer(min(journal.find_due_s(now_s), self._patience_end_s, self._poll_children()))
+
+    def _wait_in_worker(self, now_s: float) -> None:
+        due_s = self._journal.find_due_s(now_s)
+        if now_s < self._stay.renewal_s:
+            due_s = min(due_s, self._stay.renewal_s)
+        elif self._renewal is None:
+            self._renewal = self._loop.create_task(self._stay.renew())
+            self._renewal.add_done_callback(self._renewal_ended)
+        self._set_timer(due_s)
+
+    def _renewal_ended(self, _: asyncio.Task[None]) -> None:
+        self._renewal = None
+        self._branches.settle()
 
     def _resume(self, operation: Operation, error: Halted | None = None) -> None:
         if (turn := self._parked.pop(operation, None)) is not None and not turn.done():
@@ -302,12 +329,15 @@ class LoopTurns(Turns):
     def _reject(self, problem: str) -> None:
         self._journal.abort("", DeadLetter(problem))
 
-    def _halt(self) -> None:
+    def _check_timeouts(self) -> None:
         branches = self._branches
         for handle, owner in branches.timeouts.items():
             is_parked = owner.is_in_operation or branches.find_awaited(owner) != "foreign"
             if is_parked and not handle.cancelled():
                 self._check_timeout(owner)
+
+    def _halt(self) -> None:
+        branches = self._branches
         blocked = (each for each in branches.live.values() if not each.is_in_operation)
         self.awaits_lock = any(branches.find_awaited(each) == "lock" for each in blocked)
         self.halted = self._journal.list_open()

@@ -1,6 +1,7 @@
 """The operations of one attempt, from their calls to the end of the task's function."""
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context
@@ -22,12 +23,14 @@ from raftd.tasks.workflows.branches import Branches, scope
 from raftd.tasks.workflows.errors import Cancelled, Halted, InvalidSignal, StepFailed
 from raftd.tasks.workflows.journal import (
     AttemptJournal,
+    Effect,
     Kind,
     Operation,
     State,
     StoredFailure,
     decode_failure,
 )
+from raftd.tasks.workflows.stays import Stay
 from raftd.tasks.workflows.steps import StepRunner
 from raftd.tasks.workflows.store import POLL_S, JournalStore
 from raftd.tasks.workflows.time_limits import StepCall
@@ -75,10 +78,16 @@ class Workflow:
         may_retry: Callable[[Exception], bool],
         is_dead_letter: bool,
         outer_error: BaseException | None,
+        effect: Effect,
     ) -> None:
         self._journal = journal = AttemptJournal(job.tube, is_dead_letter)
-        self._turns = turns = Turns(journal) if branches is None else LoopTurns(journal, branches)
-        self._store = JournalStore(job, journal, turns.now)
+        now = time.monotonic if branches is None else asyncio.get_running_loop().time
+        self._store = JournalStore(job, journal, now)
+        stay = Stay(journal, self._store, now, effect)
+        turns = (
+            Turns(journal, stay, now) if branches is None else LoopTurns(journal, stay, branches)
+        )
+        self._turns, self._effect = turns, effect
         self._steps = StepRunner(journal, self._store, turns, may_retry)
         self._store.reservation.read_signals = journal.read_signals
         self.is_async = turns.is_async
@@ -331,11 +340,11 @@ class Workflow:
 
     # -- the end of the attempt -------------------------------------------------------------------
 
-    async def conclude(self, raised: BaseException | None, effect: str) -> Snooze | None:
+    async def conclude(self, raised: BaseException | None) -> Snooze | None:
         """Raise the error of the attempt, or return the verdict of a job that must wait.
 
-        `raised` is the exception of the function, and `effect` describes a put that it has made
-        outside of steps. Return None if the function has succeeded, or has cleaned up.
+        `raised` is the exception of the function. Return None if the function has succeeded, or
+        has cleaned up.
         """
         journal, store, turns = self._journal, self._store, self._turns
         is_own = raised is not None and journal.error is None and turns.halted is None
@@ -355,7 +364,7 @@ class Workflow:
         if journal.error is not None and not is_own:
             raise self._blame(*journal.error)
         if turns.halted is not None and (self.is_cancelled or not is_own):
-            return await self._suspend(turns.halted, effect)
+            return await self._suspend(turns.halted)
         if raised is None:
             if self.is_cancelled and (skipped := journal.find_skipped_step()):
                 raise DeadLetter(_SKIPPED_CLEANUP.format(skipped))
@@ -390,9 +399,9 @@ class Workflow:
             self._store.attempt.failed_step = step
         return error
 
-    async def _suspend(self, operations: list[Operation], effect: str) -> Snooze:
+    async def _suspend(self, operations: list[Operation]) -> Snooze:
         """Return the verdict for the open operations, or raise the exception of a failed try."""
-        journal, store = self._journal, self._store
+        journal, store, effect = self._journal, self._store, self._effect.description
         if not store.is_stopped:
             await store.save_unsaved()
         waits = [each for each in operations if each.state is State.WAITING]

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 from raftd.client import AsyncJob, TimedOut
 from raftd.client.calls.base import AwaitedJob
-from raftd.client.core.reservations import Reservation
+from raftd.client.core.reservations import Reservation, Subscription
 from raftd.client.verdicts import DeadLetter, Snooze, Suspended
 from raftd.protocol.schema import checkpoint_names as names
 from raftd.protocol.schema import operations
@@ -56,7 +56,8 @@ class _Client:
 
 class _Job(AsyncJob):
     def __init__(self, cluster, delivery, owner):
-        super().__init__(_Client(), Reservation(delivery, (1, delivery.token), None, 0))
+        subscription = Subscription([TUBE], 1, lambda: None)
+        super().__init__(_Client(), Reservation(delivery, (1, delivery.token), subscription, 0))
         self._reservation.cancelled = self._reservation.is_cleaning_up = delivery.needs_cleanup
         self.cluster, self.owner, self.has_crashed = cluster, owner, False
 
@@ -143,7 +144,8 @@ class MemoryCluster:
                     w.CheckpointInfo(name, int((now_s - time_s) * 1000), 0, len(body), body)
                     for name, (time_s, body) in self._checkpoints.items()
                 ]
-                return w.CheckpointsFound(page[request.after :][:5], len(page))
+                may_stay = bool(request.token) and self._random.random() < 0.8
+                return w.CheckpointsFound(page[request.after :][:5], len(page), may_stay)
             case AwaitedJob(id):
                 if (outcome := self._children[id]) is None:
                     return TimedOut()

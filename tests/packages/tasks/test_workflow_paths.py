@@ -15,7 +15,7 @@ import pytest
 
 from raftd.client import TimedOut
 from raftd.tasks import App, Cancelled, Signal, StepFailed, TaskFailed, current_job, sleep, step
-from raftd.tasks.workflows import journal
+from raftd.tasks.workflows import journal, stays
 from tests.packages.tasks.memory_cluster import MemoryCluster, run_in_virtual_time
 from tests.packages.tasks.workflow_programs import generate
 
@@ -186,12 +186,20 @@ def _quiet(caplog):
     caplog.set_level("CRITICAL", "asyncio")
 
 
+@pytest.fixture(params=["suspends", "stays"])
+def _short_waits(request, monkeypatch):
+    if request.param == "stays":
+        monkeypatch.setattr(stays, "MIN_CHECKPOINTS", 0)
+
+
+@pytest.mark.usefixtures("_short_waits")
 @pytest.mark.parametrize("seed", range(8))
 def test_workflow_takes_one_path(seed):
     check_every_point(seed)
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("_short_waits")
 @pytest.mark.parametrize("part", range(4))
 def test_many_workflows_take_one_path(part):
     for seed in range(8 + part, SEEDS or 80, 4):

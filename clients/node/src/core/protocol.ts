@@ -571,6 +571,13 @@ export function checkpoints(
   };
 }
 
+/** Ask whether a job may stay reserved during a short wait, and for its number of checkpoints. */
+export function askToStay({ id, token }: Delivery): Request<{ mayStay: boolean; count: number }> {
+  const beyondAll = 2 ** 20;
+  const parse = ([, , count, mayStay = false]: Fields) => ({ mayStay, count });
+  return read([48, id, beyondAll, null, false, token], parse);
+}
+
 /** Some values of a step. `after` continues behind them. */
 interface StepValues {
   readonly values: Buffer[];

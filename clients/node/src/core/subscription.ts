@@ -132,6 +132,10 @@ export class Subscription implements SessionListener {
     this.session.wake();
   }
 
+  get hasWaitingJobs(): boolean {
+    return this.#waiting.length > 0;
+  }
+
   get isStopping(): boolean {
     return this.#onStopped !== undefined;
   }

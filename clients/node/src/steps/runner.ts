@@ -25,6 +25,7 @@ import { NO_KEY, toId, toName } from "./checkpoints.js";
 import { type Action, Journal, POLL_MS } from "./journal.js";
 import { QUIET_MS, takeQuietMs, wakeForBranch } from "./late_branches.js";
 import type { Join, Operation, Spawn, Work } from "./operations.js";
+import { Stay } from "./stay.js";
 import { type StepHost, StepRunner } from "./step_runner.js";
 import { Store } from "./store.js";
 import { afterMicrotasks, rejectQuietly } from "./unwinding.js";
@@ -43,6 +44,8 @@ export interface RunnerHost extends StepHost {
   readonly tracing: Tracing | undefined;
   /** Whether the worker is stopping, so that the job should be handed back after a step. */
   readonly isStopping: boolean;
+  /** Whether the worker has prefetched jobs that have not started. */
+  readonly hasWaitingJobs: boolean;
   /** The last call of the handler outside of steps that a later attempt would repeat, or "". */
   readonly bareCall: string;
   /** The handler and its steps have ended, or the attempt ends without the handler. */
@@ -75,6 +78,7 @@ export class Runner implements Performer {
   readonly #journal: Journal;
   readonly #store: Store;
   readonly #steps: StepRunner;
+  readonly #stay: Stay;
   readonly #callers = new Map<Operation, Caller>();
   /** The calls that the journal does not know yet, because it is loading or the attempt ends. */
   readonly #held: Operation[] = [];
@@ -100,6 +104,7 @@ export class Runner implements Performer {
     this.#journal = new Journal(Boolean(reservation.children?.pending), takeQuietMs(reservation));
     this.#store = new Store(host, this.#journal);
     this.#steps = new StepRunner(host, this.#journal, this.#store);
+    this.#stay = new Stay(host, this.#journal, this.#store);
     void this.#guard("", this.#load()).then(() => {
       this.#phase = "running";
       for (const operation of this.#held.splice(0)) this.#open(operation);
@@ -268,6 +273,11 @@ export class Runner implements Performer {
     });
   }
 
+  #scheduleAt(time: number): void {
+    const delayMs = Math.min(Math.ceil(time - performance.now()), MAX_TIMER_MS);
+    if (time !== Infinity) this.#timer = setTimeout(() => this.#schedule(), delayMs);
+  }
+
   #advance(): void {
     const { signal } = this.host;
     if (this.#phase === "loading") return;
@@ -283,14 +293,24 @@ export class Runner implements Performer {
 
   #perform(action: Action): void {
     if (action.type === "wait") {
-      const delayMs = Math.min(Math.ceil(action.until - performance.now()), MAX_TIMER_MS);
-      if (action.until !== Infinity) this.#timer = setTimeout(() => this.#schedule(), delayMs);
+      this.#scheduleAt(action.until);
+      return;
+    }
+    if (action.type === "suspend" && this.#mayStay(action.delayMs)) {
+      const now = performance.now();
+      if (now >= this.#stay.renewAt) void this.#guard("", this.#stay.renew());
+      this.#scheduleAt(Math.min(now + action.delayMs, this.#stay.renewAt));
       return;
     }
     if (action.type === "return") this.#return(action.operations, action.outcome());
     else if (action.type === "start") for (const task of action.tasks) this.#start(...task);
     else this.#suspend(action.wakeup, action.delayMs);
     this.#schedule();
+  }
+
+  #mayStay(delayMs: number): boolean {
+    const { isStopping, hasWaitingJobs, bareCall } = this.host;
+    return !(isStopping || hasWaitingJobs || bareCall) && this.#stay.isPossible(delayMs);
   }
 
   #return(operations: Operation[], outcome: Ending<Buffer>): void {

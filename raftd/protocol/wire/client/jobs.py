@@ -327,7 +327,8 @@ class CheckpointsRequest(BaseRequest, frozen=True, tag=48):
     """Request a job's checkpoints after the first `after`. The reply is a `CheckpointsFound`.
 
     The values are cut off after `body_bytes` (None: complete). With `includes_history`, the reply
-    can also describe a job that has ended, whose values are gone.
+    can also describe a job that has ended, whose values are gone. With the `token` of the job's
+    reservation, it tells whether the job may stay in its worker during a short wait.
     """
 
     since = 12
@@ -336,6 +337,7 @@ class CheckpointsRequest(BaseRequest, frozen=True, tag=48):
     after: int = 0
     body_bytes: int | None = None
     includes_history: bool = False
+    token: Annotated[int, Since(13, is_optional=True)] = 0
 
 
 class CheckpointInfo(BaseMessage, frozen=True):
@@ -357,6 +359,7 @@ class CheckpointsFound(BaseMessage, frozen=True, tag=91):
 
     checkpoints: list[CheckpointInfo] | None
     total: int = 0
+    may_stay: Annotated[bool, Since(13)] = False
 
 
 class StepValuesRequest(BaseRequest, frozen=True, tag=101):

@@ -10,8 +10,8 @@ changes. They set a timer or add the tube to `Workflows.unblocked`, and the jobs
 the end of the entry.
 
 Read `raftd/server/jobs/model/group_data.py` and `tables.py` first, then `turns.py`, `groups.py` and
-`parents_and_replacements.py`. For steps, read `journals.py` before `suspensions.py`, `mailboxes.py`
-and `step_values.py`. The operations are in `raftd/server/jobs/handlers/puts.py`,
+`parents_and_replacements.py`. For steps, read `journals.py` before `suspensions.py`, `stays.py`,
+`mailboxes.py` and `step_values.py`. The operations are in `raftd/server/jobs/handlers/puts.py`,
 `raftd/server/jobs/handlers/unique_puts.py`, `raftd/server/jobs/handlers/successors.py` and
 `raftd/server/jobs/handlers/parent_closing.py`.
 """

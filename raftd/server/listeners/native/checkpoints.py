@@ -6,7 +6,7 @@ from itertools import islice
 from raftd.common.limits import MAX_CHECKPOINTS_LISTED, MAX_DELIVERED_BYTES
 from raftd.protocol.wire import client as w
 from raftd.server.jobs.machine import StateMachine
-from raftd.server.jobs.workflows import step_values
+from raftd.server.jobs.workflows import stays, step_values
 from raftd.server.jobs.workflows.journals import Journal
 from raftd.server.node.gateway.job_waits import find_outcome
 
@@ -29,7 +29,8 @@ def find_checkpoints(
         found.append(w.CheckpointInfo(name, max(0, now_ms - time_ms), run_ms, len(body), start))
         if (size_bytes := size_bytes + len(start)) >= MAX_DELIVERED_BYTES:
             break
-    return w.CheckpointsFound(found, len(checkpoints))
+    may_stay = stays.may_stay(machine, job, read.token, now_ms)
+    return w.CheckpointsFound(found, len(checkpoints), may_stay)
 
 
 def _find_recorded(
