@@ -244,6 +244,8 @@ MAX_FIND_LENGTH = 256
 MAX_SEARCHED_JOBS = 4_000
 MAX_SEARCHED_BYTES = 1 << 20
 MAX_FOUND_JOBS = 200
+#: A page sorts up to this many ids of one tube, in about 3 ms, instead of scanning all tubes.
+MAX_SORTED_JOBS = 20_000
 
 #: Maximum number of schedules, from feature level 12 on and below it.
 MAX_SCHEDULES, MAX_OLD_SCHEDULES = 10_000, 1_000

@@ -35,10 +35,10 @@ def export_lines(
             "dead_letter of a policy"
         )
     declared = {stats.tube for stats in client.tubes(only_declared=True)}
+    policies = {found.tube: found.policy for found in client.policies()}
     total = sum(map(_count_jobs, tubes))
     for stats in tubes:
-        found = client.policy(stats.tube) if stats.policy_version else None
-        policy = found.policy if found else None
+        policy = policies.get(stats.tube)
         line = TubeLine(stats.tube, policy, stats.tube in declared)
         line.pause_s = min(stats.pause_left, MAX_TIME_S) or 0
         if line != TubeLine(stats.tube):

@@ -1,7 +1,8 @@
 """Searching for jobs in bounded pages.
 
 Each page scans the next jobs in id order, or the next records of a tube's history. A job that
-matches during the whole search is therefore found exactly once.
+matches during the whole search is therefore found exactly once. A search of a small tube scans only
+the jobs of that tube, so that its cost does not depend on the size of the cluster.
 """
 
 from collections.abc import Callable, Container
@@ -10,12 +11,13 @@ from functools import cache
 from heapq import merge
 from typing import NamedTuple
 
-from raftd.common.limits import MAX_SEARCHED_BYTES, MAX_SEARCHED_JOBS
+from raftd.common.limits import MAX_SEARCHED_BYTES, MAX_SEARCHED_JOBS, MAX_SORTED_JOBS
 from raftd.protocol.schema.operations import Headers
 from raftd.protocol.schema.search import Search
 from raftd.server.jobs.auth.grants import Patterns
 from raftd.server.jobs.containers.job_records import JobRecord
 from raftd.server.jobs.model.job import Job, JobState, StoredBody
+from raftd.server.jobs.model.tube import ReadableIndex
 from raftd.server.jobs.state import Queue
 from raftd.server.jobs.tracking.error_kinds import classify, find_last_error
 from raftd.server.jobs.workflows import parents_and_replacements
@@ -51,10 +53,7 @@ def select_jobs(
     is_empty = "*" not in search.tube and (tube is None or not tube.jobs)
     if is_hidden or (is_empty and not search.includes_dead_letters):
         return SearchPage([], after, is_done=True)
-    if search.is_newest_first:
-        ids = queue.jobs.ids_before(after or queue.last_id + 1, MAX_SEARCHED_JOBS)
-    else:
-        ids = queue.jobs.ids_after(after, MAX_SEARCHED_JOBS)
+    ids = _list_next_ids(queue, search, after)
     jobs: list[Job] = []
     searched_bytes = 0
     for id in ids:
@@ -73,6 +72,32 @@ def select_jobs(
             if len(jobs) >= max_jobs or searched_bytes >= MAX_SEARCHED_BYTES:
                 return SearchPage(jobs, id, is_done=False)
     return SearchPage(jobs, ids[-1] if ids else after, len(ids) < MAX_SEARCHED_JOBS)
+
+
+def _list_next_ids(queue: Queue, search: Search, after: int) -> list[int]:
+    """Return the ids of the next jobs that can match, in the order of the search."""
+    if search.is_newest_first:
+        after = after or queue.last_id + 1
+    indexes = _find_indexes(queue, search)
+    if indexes is None or sum(map(len, indexes)) > MAX_SORTED_JOBS:
+        scan = queue.jobs.ids_before if search.is_newest_first else queue.jobs.ids_after
+        return scan(after, MAX_SEARCHED_JOBS)
+    if search.is_newest_first:
+        ids = [id for index in indexes for _, id in index if id < after]
+    else:
+        ids = [id for index in indexes for _, id in index if id > after]
+    return sorted(ids, reverse=search.is_newest_first)[:MAX_SEARCHED_JOBS]
+
+
+def _find_indexes(queue: Queue, search: Search) -> list[ReadableIndex] | None:
+    """Return indexes that hold all matching jobs, or None. A tube has none of its reserved jobs."""
+    tube = queue.tubes.get(search.tube)
+    if tube is None or search.includes_dead_letters:
+        return None
+    indexes = {"ready": tube.ready, "delayed": tube.delayed, "buried": tube.buried}
+    if search.state in indexes:
+        return [indexes[search.state]]
+    return None if tube.reserved else list(indexes.values())
 
 
 class RecordPage(NamedTuple):

@@ -80,7 +80,21 @@ def test_text_is_found_in_a_binary_body():
     assert [body_contains(body, text) for text in ("ZO", "zoë", "é")] == [True, True, False]
 
 
-def test_a_step_is_limited_in_scanned_and_found_jobs():
+@pytest.mark.parametrize("is_newest_first", [False, True])
+def test_a_search_of_a_small_tube_does_not_scan_other_tubes(is_newest_first):
+    queue, ids = Tracked(), []
+    for state in "buried", "delayed", "ready":
+        ids.append(queue.add(state))
+        for _ in range(MAX_SEARCHED_JOBS // 1_000):
+            queue.add(tube="other", count=1_000)
+    search = Search("mail", is_newest_first=is_newest_first)
+    assert find(queue, search) == sorted(ids, reverse=is_newest_first)
+    queue.reserve()
+    assert find(queue, Search("mail", "buried")) == ids[:1]
+
+
+def test_a_step_is_limited_in_scanned_and_found_jobs(monkeypatch):
+    monkeypatch.setattr("raftd.server.jobs.tracking.search.MAX_SORTED_JOBS", 2)
     queue = Tracked()
     for _ in range(MAX_SEARCHED_JOBS // 1_000):
         queue.add(tube="other", count=1_000)
