@@ -46,6 +46,8 @@ def format_exact_seconds(seconds: float) -> str:
 
 def printable(text: str) -> str:
     """Replace control characters so that the text is safe to print on a terminal."""
+    if text.isprintable():
+        return text
     return "".join(letter if letter.isprintable() else "?" for letter in text)
 
 

@@ -10,7 +10,8 @@ import click
 from raftd.cli.cluster.safe_stop import find_own_node, wait_until_safe
 from raftd.cli.support.argument_types import ID, Decorator, combine_options, parse_endpoint
 from raftd.cli.support.cluster_options import ClusterClient, check_reply, cluster_options
-from raftd.cli.support.output import build_table, create_console, json_object, print_json
+from raftd.cli.support.output import create_console, json_object, print_json
+from raftd.cli.support.tables import print_table
 from raftd.common.addresses import SLOTS, format_address
 from raftd.common.errors import CommandRefused, RaftdError
 from raftd.common.number_options import Number
@@ -55,8 +56,8 @@ def show(members: w.Members) -> None:
         )
         for row in as_fields(members)["members"]
     )
+    print_table(("node", "role", "peer listener", ""), rows, right=["node"], gap=1)
     console = create_console()
-    console.print(build_table(("node", "role", "peer listener", ""), rows, right=["node"]))
     if members.configuration.removed:
         console.print(
             f"removed ids (cannot be reused): {', '.join(map(str, members.configuration.removed))}"

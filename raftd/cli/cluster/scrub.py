@@ -15,9 +15,9 @@ from raftd.cli.support.output import (
     format_size,
     json_rows,
     print_rows,
-    print_table,
     progress_bar,
 )
+from raftd.cli.support.tables import print_table
 from raftd.client.core.node_choice import find_client_addresses
 from raftd.common.addresses import format_address
 from raftd.common.diagnostics import print_error

@@ -8,19 +8,20 @@ from typing import NoReturn
 
 import click
 import msgspec
-lazy from rich.console import RenderableType
+lazy from rich.console import Group, RenderableType
+lazy from rich.text import Text
 
 from raftd.cli.cluster.attention import describe_concerns
 from raftd.cli.support.argument_types import parse_endpoint
 from raftd.cli.support.cluster_options import ClusterClient, check_reply, cluster_options
 from raftd.cli.support.output import (
     JsonFormat,
-    build_table,
     create_console,
     format_size,
     json_rows,
     print_rows,
 )
+from raftd.cli.support.tables import format_table
 from raftd.client.core.node_choice import find_client_addresses
 from raftd.common.addresses import format_address
 from raftd.common.errors import CommandRefused, LoginFailed, RaftdError
@@ -285,9 +286,6 @@ def _row(address: HostPort, status: DetailedStatus, leader: w.Status | None) -> 
 
 def render(results: Results, width: int, concerns: Iterable[str] = ()) -> RenderableType:
     """Return a table of the nodes at most `width` characters wide, then warnings and `concerns`."""
-    from rich.console import Group
-    from rich.text import Text
-
     replies = _replies(results).values()
     leaders = (status for status in replies if status.role == "leader")
     leader = max(leaders, key=lambda status: status.term, default=None)
@@ -424,7 +422,9 @@ def _fit_table(rows: list[dict[str, object]], width: int) -> RenderableType:
         if sum(widths.values()) > width:
             widths.pop(heading, None)
     right = [heading for heading in widths if heading not in _LEFT_ALIGNED]
-    return build_table(widths, ([row[heading] for heading in widths] for row in rows), right)
+    cells = ([row[heading] for heading in widths] for row in rows)
+    headings, *lines = format_table(widths, cells, right, width)
+    return Group(Text(headings, style="bold"), *map(Text, lines))
 
 
 def as_fields(results: Results) -> Iterator[dict[str, object]]:

@@ -10,9 +10,9 @@ from raftd.cli.support.output import (
     json_rows,
     print_fields,
     print_rows,
-    print_table,
     printable_text,
 )
+from raftd.cli.support.tables import print_table
 from raftd.common.errors import CommandRefused
 from raftd.common.reporting import printable
 lazy from raftd.client import ErrorStats

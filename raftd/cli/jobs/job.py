@@ -22,7 +22,8 @@ from raftd.cli.support.job_output import (
     job_fields,
 )
 from raftd.cli.support.job_selection import erase_found, is_known
-from raftd.cli.support.output import JsonFormat, json_rows, print_table, progress_bar, stream_rows
+from raftd.cli.support.output import JsonFormat, json_rows, progress_bar, stream_rows
+from raftd.cli.support.tables import print_table
 from raftd.common.errors import CommandRefused, ConfigError, RaftdError, describe_linux_requirement
 from raftd.common.limits import MAX_REPLAY_JOBS
 from raftd.common.reporting import format_command

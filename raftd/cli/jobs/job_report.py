@@ -9,7 +9,8 @@ import click
 
 from raftd.cli.support.cluster_options import ClusterClient
 from raftd.cli.support.job_output import OUTCOME_TEXTS, format_duration, print_attributes
-from raftd.cli.support.output import JsonFormat, print_rows, print_table, printable_text
+from raftd.cli.support.output import JsonFormat, print_rows, printable_text
+from raftd.cli.support.tables import print_table
 from raftd.cli.support.times import format_log_time
 from raftd.client.errors import NotFound, Refused, TimedOut
 from raftd.common.reporting import printable

@@ -3,7 +3,8 @@
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from raftd.cli.support.output import build_table, create_console, format_size
+from raftd.cli.support.output import create_console, format_size
+from raftd.cli.support.tables import format_table
 from raftd.common.console_width import ensure_width
 from raftd.server.backups.verify import find_start_problems
 from raftd.server.storage.bodies import body_path
@@ -21,14 +22,15 @@ from raftd.server.storage.inspect import (
 
 def show(fs: FileSystem, directory: str) -> bool:
     """Print a table of the files. Return whether all files exist and are undamaged."""
+    console = ensure_width(create_console())
     is_intact, overview = read_consistently(
-        fs, directory, lambda: _build_overview(fs, directory), lambda result: result[0]
+        fs, directory, lambda: _build_overview(fs, directory, console.width), lambda found: found[0]
     )
-    ensure_width(create_console()).print(overview, soft_wrap=True)
+    console.print(overview, soft_wrap=True)
     return is_intact
 
 
-def _build_overview(fs: FileSystem, directory: str) -> tuple[bool, RenderableType]:
+def _build_overview(fs: FileSystem, directory: str, width: int) -> tuple[bool, RenderableType]:
     identity, problems = find_identity(fs, directory)
     if identity is None:
         text = f"{directory} is not a valid data directory: {'; '.join(problems)}"
@@ -48,7 +50,7 @@ def _build_overview(fs: FileSystem, directory: str) -> tuple[bool, RenderableTyp
         meta = snapshot.meta
     for file, is_present in find_body_files(fs, directory, meta, verify=False):
         is_intact = is_intact and is_present
-        problem = Text("" if is_present else "missing, or has the wrong size", style="red")
+        problem = "" if is_present else Text("missing, or has the wrong size", style="red")
         size = format_size(file.size_bytes)
         rows.append([body_path("bodies", file.number), size, "bodies", "–", "–", "–", problem])
     for segment in find_segments(fs, directory, identity.first_segment):
@@ -57,9 +59,11 @@ def _build_overview(fs: FileSystem, directory: str) -> tuple[bool, RenderableTyp
     if is_intact:
         problems = find_start_problems(fs, directory)
     headings = ("file", "size", "entries", "first", "last", "terms", "")
-    table = build_table(headings, rows, right=("size", "entries", "first", "last"))
+    texts = format_table(headings, rows, ("size", "entries", "first", "last"), width)
+    styles = ["bold", *(row[-1].style if isinstance(row[-1], Text) else "" for row in rows)]
+    lines = map(Text, texts, styles, strict=True)
     return is_intact and not problems, Group(
-        header, table, *(Text(problem, style="red") for problem in problems)
+        header, *lines, *(Text(problem, style="red") for problem in problems)
     )
 
 

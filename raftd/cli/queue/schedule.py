@@ -17,8 +17,8 @@ from raftd.cli.support.output import (
     print_fields,
     print_json,
     print_rows,
-    print_table,
 )
+from raftd.cli.support.tables import print_table
 from raftd.cli.support.times import format_time, parse_time
 from raftd.client.errors import NotFound
 from raftd.common.number_options import Number

@@ -10,7 +10,8 @@ import msgspec
 from raftd.cli.support.argument_types import version_option
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_output import describe_tube, format_duration, format_pause, tube_fields
-from raftd.cli.support.output import JsonFormat, json_rows, print_rows, print_table, progress_bar
+from raftd.cli.support.output import JsonFormat, json_rows, print_rows, progress_bar
+from raftd.cli.support.tables import print_table
 from raftd.client import internal
 from raftd.client.calls.tubes import set_policies
 from raftd.client.errors import Conflict, NotAuthorized

@@ -3,7 +3,8 @@
 import click
 
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
-from raftd.cli.support.output import JsonFormat, json_rows, print_table, stream_rows
+from raftd.cli.support.output import JsonFormat, json_rows, stream_rows
+from raftd.cli.support.tables import print_table
 from raftd.cli.support.times import format_span
 from raftd.common.errors import CommandRefused
 from raftd.common.reporting import printable

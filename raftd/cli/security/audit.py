@@ -7,7 +7,8 @@ import msgspec
 
 from raftd.cli.security.access_requests import read_audit_log
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
-from raftd.cli.support.output import JsonFormat, json_rows, print_rows, print_table, rename_fields
+from raftd.cli.support.output import JsonFormat, json_rows, print_rows, rename_fields
+from raftd.cli.support.tables import print_table
 from raftd.cli.support.times import format_span
 
 

@@ -1,14 +1,13 @@
-"""Output of commands: JSON, tables and progress bars."""
+"""Output of commands: JSON, fields and progress bars."""
 
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Literal
 
 import click
 import msgspec
 lazy from rich.console import Console
-lazy from rich.table import Table
 
 from raftd.cli.support.argument_types import Decorator, combine_options
 from raftd.common.reporting import Progress, printable, printable_json
@@ -85,7 +84,7 @@ def format_size(count: float) -> str:
 
 def printable_text(text: str) -> str:
     """Replace control characters other than line feeds."""
-    return "\n".join(map(printable, text.split("\n")))
+    return text if text.isprintable() else "\n".join(map(printable, text.split("\n")))
 
 
 def print_fields(fields: Mapping[str, object], min_width: int = 0) -> None:
@@ -102,48 +101,6 @@ def create_console() -> Console:
     if not console.is_terminal:
         console.width = _PIPE_WIDTH
     return console
-
-
-def build_table(
-    headings: Iterable[str],
-    rows: Iterable[Iterable[object]],
-    right: Sequence[str] = (),
-    gap: int = 1,
-    has_rule: bool = False,
-) -> Table:
-    """Return a table in which long cells are wrapped, never truncated.
-
-    `right` contains the headings of the right-aligned columns, and `gap` is the number of spaces
-    between columns. With `has_rule`, the table has margins and a line below the headings.
-    """
-    from rich import box
-    from rich.text import Text
-
-    table = (
-        Table(box=box.SIMPLE)
-        if has_rule
-        else Table(box=None, pad_edge=False, padding=(0, gap, 0, 0))
-    )
-    for heading in headings:
-        table.add_column(heading, justify="right" if heading in right else "left", overflow="fold")
-    for row in rows:
-        table.add_row(
-            *(cell if isinstance(cell, Text) else Text(printable_text(str(cell))) for cell in row)
-        )
-    return table
-
-
-def print_table(
-    headings: Iterable[str],
-    rows: Iterable[Iterable[object]],
-    right: Sequence[str] = (),
-    has_rule: bool = False,
-) -> None:
-    """Print a table. The arguments are those of `build_table`."""
-    from raftd.common.console_width import ensure_width
-
-    table = build_table(headings, rows, right, gap=2, has_rule=has_rule)
-    ensure_width(create_console()).print(table)
 
 
 @contextmanager
