@@ -311,17 +311,6 @@ def bench_fleet(workers: int, data: Path | None) -> None:
     run(workers, data, create_console())
 
 
-@bench.command("client", short_help="Compare the client protocol with the line protocol.")
-@_seconds_option(default=3.0, help="Duration of a round in seconds, after a warm-up of one second.")
-@_rounds_option(default=3, help="Number of rounds for each protocol, each with a new cluster.")
-@_DATA
-def bench_client(seconds: float, rounds: int, data: Path | None) -> None:
-    """Compare batched puts and pushed jobs with individual line protocol commands."""
-    from raftd.lab.bench.client import ClientBenchOptions, run
-
-    run(ClientBenchOptions(seconds, rounds, data), create_console())
-
-
 @bench.command("connect", short_help="Measure the cost of a connection with one put.")
 @click.option(
     "--connections",
@@ -342,28 +331,6 @@ def bench_connect(
     from raftd.lab.bench.fleet.connect import run
 
     run(connections, rounds, bool(against), data, create_console())
-
-
-@bench.command("worker", short_help="Measure the throughput of one Python worker.")
-@click.option(
-    "--jobs", default=30_000, type=click.IntRange(1, 1_000_000), help="Number of jobs per round."
-)
-@click.option(
-    "--prefetch",
-    default=64,
-    type=click.IntRange(1, 1_000),
-    help="Number of jobs that the worker reserves at a time.",
-)
-@_rounds_option(default=3, help="Number of rounds.")
-@_DATA
-def bench_worker(jobs: int, prefetch: int, rounds: int, data: Path | None) -> None:
-    """Measure how fast the blocking client deletes jobs, with and without waiting for commits.
-
-    A round lasts at most three seconds.
-    """
-    from raftd.lab.bench.worker import run
-
-    run(jobs, prefetch, rounds, data, create_console())
 
 
 @bench.command("workflows", short_help="Measure groups and a parent job at scale.")

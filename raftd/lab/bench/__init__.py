@@ -18,6 +18,5 @@ Read the files of the main benchmark in this order:
 4. `rounds.py` and `report.py`: the results.
 
 Each other benchmark is in the module that is named after its subcommand: `capacity/`,
-`client.py`, `entries.py`, `evaluation.py`, `failover.py`, `fleet/`, `layers.py`, `worker.py`
-and `workflows.py`.
+`entries.py`, `evaluation.py`, `failover.py`, `fleet/`, `layers.py` and `workflows.py`.
 """

@@ -1,7 +1,5 @@
 """Test the load generator for the client protocol with a real node."""
 
-import re
-
 import pytest
 
 from raftd.client import Client
@@ -9,7 +7,6 @@ from raftd.common.errors import LoadError
 from raftd.lab.bench.loaders.raftd import RaftdConnection
 from raftd.testing.local_cluster import LocalCluster
 from tests.lab.bench.harness import receive_until
-from tests.packages.cli.harness import run
 from tests.packages.client.harness import url
 
 pytestmark = [pytest.mark.slow, pytest.mark.measured, pytest.mark.wide]
@@ -32,21 +29,3 @@ def test_counts_match_the_operations_of_the_node(tmp_path):
         connection.close()
         with pytest.raises(LoadError, match="the body must be at most"):
             RaftdConnection(cluster.address(1, "client"), "t", bytes(5_000))
-
-
-@pytest.mark.load
-def test_command_prints_a_ratio_for_each_pair(tmp_path):
-    done = run("bench", "client", "--seconds", "0.3", "--rounds", "1", "--data", str(tmp_path))
-    assert (done.returncode, done.stderr) == (0, "")
-    rows = re.findall(
-        r"^ +(put|work), .* +([\d,]+) +[\d.]+ +(put|work), .* +([\d,]+) +[\d.]+ +([\d.]+) *$",
-        done.stdout,
-        re.MULTILINE,
-    )
-    assert [(row[0], row[2]) for row in rows] == [("put", "put"), ("put", "put"), ("work", "work")]
-    for row in rows:
-        line, client = (int(rate.replace(",", "")) for rate in (row[1], row[3]))
-        # The ratio is computed before the rates are rounded.
-        lowest, highest = (client - 0.5) / (line + 0.5), (client + 0.5) / (line - 0.5)
-        assert lowest - 0.005 <= float(row[4]) <= highest + 0.005
-    assert list(tmp_path.iterdir()) == []

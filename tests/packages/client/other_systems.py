@@ -41,7 +41,7 @@ UNIX_MODULES = ("fcntl", "resource", "pwd", "grp", "termios", "readline", "syslo
 
 #: Commands that fail with a message on both systems, and those that do so only on Windows.
 NEED_LINUX = """bench; bench entries; bench capacity; bench evaluation; bench layers
-    bench failover; bench fleet; bench client; bench worker; bench workflows; bench connect
+    bench failover; bench fleet; bench workflows; bench connect
     chaos"""
 NEED_UNIX = """serve --check -c node-1.yaml; backup backups --keep 1; log list -d data
     log verify -d data; log dump -d data; job 1 -d data; sim --seed 1"""

@@ -1,0 +1,1 @@
+"""The rows of the table. Each module has those of an interface in `ROWS`."""
