@@ -26,7 +26,14 @@ from typing import Unpack
 from uuid import uuid4
 
 from raftd.client import internal
-from raftd.client.brokers.batches import BATCH_SIZE, Steps, require, run_steps, run_steps_async
+from raftd.client.brokers.batches import (
+    BATCH_SIZE,
+    Steps,
+    call_all,
+    require,
+    run_steps,
+    run_steps_async,
+)
 from raftd.client.brokers.result_links import Ending, ResultLinks
 from raftd.client.brokers.store_names import to_tube
 from raftd.client.calls import jobs as job_calls
@@ -311,6 +318,7 @@ class _Watch:
         #: The last value of each key that is not final yet.
         self.values: dict[str, bytes | None] = dict.fromkeys(keys)
         self._unread = deque(self.values)
+        self._starts_with_wait = len(self.values) == 1
         #: The id of each value when it was last read, or 0 if the key had none.
         self._ids: dict[str, int] = {}
         self._paused: list[str] = []  # the keys whose waits have ended without a change
@@ -342,12 +350,24 @@ class _Watch:
         if changes:
             return changes
         if self._unread:
-            return self._read()
+            return self._wait_briefly() if self._starts_with_wait else self._read()
         if self._resume_s <= monotonic():
             paused, self._paused, self._resume_s = self._paused, [], inf
             for key in filter(self.values.__contains__, paused):
                 self._start_wait(key)
         return self._search() if self._search_s <= monotonic() < self._until_s else []
+
+    def _wait_briefly(self) -> list[Change]:
+        """Wait for a lone key before reading it, so that a short task costs only one request."""
+        self._starts_with_wait, key = False, self._unread[0]
+        wait_s = max(0, min(self._until_s, self._search_s) - monotonic())
+        wait = record_calls.wait_for_record(self._store._tube, to_unique(key), wait_s=wait_s)
+        wait = internal.with_timeout(self._client, wait, self._store.timeout_s)
+        (reply,) = call_all(self._client, [wait])
+        changes: list[Change] = []
+        if isinstance(reply, Waited) and self._accept(key, reply.result, changes):
+            self._unread.clear()
+        return changes
 
     def _read(self) -> list[Change]:
         keys, tube = list(islice(self._unread, BATCH_SIZE)), self._store._tube
@@ -429,6 +449,6 @@ class AsyncResultStore:
         call = record_calls.wait_for_record(self._tube, to_unique(key))
         while True:
             with suppress(RaftdError):
-                if await internal.call_async(self._client, call):
+                if (await internal.call_async(self._client, call)).outcome == "done":
                     return
             await asyncio.sleep(_POLL_S)

@@ -47,10 +47,12 @@ def store_result_record(
     return Call(record, (r.ResultRecordStored, r.InsertedMany), lambda reply: reply, reject)
 
 
-def wait_for_record(tube: str, key: str, after: int = 0) -> Call[bool]:
-    """Wait until a record exists whose id is not `after`.
+def wait_for_record(
+    tube: str, key: str, after: int = 0, wait_s: float = _MAX_WAIT_S
+) -> Call[w.Waited]:
+    """Wait until a record exists whose id is not `after`. The call raises TimedOut.
 
-    The result is False if the wait has ended without a record.
+    The outcome is `done` if there is such a record. Its `result` is None if the value is on disk.
     """
     awaited = AwaitedJob((tube, key, after))
-    return Call(awaited, w.Waited, lambda reply: reply.outcome == "done", wait_s=_MAX_WAIT_S)
+    return Call(awaited, w.Waited, lambda reply: reply, wait_s=wait_s)

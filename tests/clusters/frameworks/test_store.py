@@ -99,6 +99,18 @@ def test_reader_waits_for_a_change_without_reading_or_writing(store, raftd):
     assert (read.call_count, submit.call_count) == (1, 0)
 
 
+def test_value_that_arrives_soon_needs_no_read(store, raftd):
+    with (
+        patch.object(store_module, "_FIRST_SEARCH_S", WAIT_S),
+        patch.object(Core, "read", autospec=True, side_effect=Core.read) as read,
+        ThreadPoolExecutor() as pool,
+    ):
+        waited = pool.submit(store.wait, "a", WAIT_S)
+        wait_for(lambda: raftd.core._job_waits.active, WAIT_S)
+        store.add("a", b"done", None)
+        assert (waited.result(), read.call_count) == (b"done", 0)
+
+
 @pytest.mark.parametrize("key", ["a", "a" * 249, "a" * 300], ids=["short", "boundary", "long"])
 def test_write_removes_the_signal_and_the_link_of_released_clients(store, raftd, name, key):
     for kind in ("signal", "link"):
