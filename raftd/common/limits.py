@@ -128,8 +128,14 @@ MAX_KEY_LENGTH = 255
 #: Maximum number of jobs in one put.
 MAX_JOBS_PER_PUT = 1_000
 
-#: Maximum number of tubes in a reserve or a subscription, and of additional tubes in a put.
+#: Maximum number of tubes in a reserve, and of additional tubes in a put.
 MAX_TUBES_PER_REQUEST = 100
+
+#: Maximum number of tubes in a subscription. Even with the longest names, it has less than 1 MiB.
+#: With more than `MAX_TUBES_PER_REQUEST`, it has a tube set (`server/jobs/sessions/tube_sets.py`).
+MAX_SUBSCRIBED_TUBES = 5_000
+#: Maximum total for the tube sets of a session. A worker can subscribe to all its tubes twice.
+MAX_SESSION_SET_TUBES = 2 * MAX_SUBSCRIBED_TUBES
 
 #: Maximum number of tubes that a session watches. A reserve checks each of them, on every node.
 MAX_WATCHED_TUBES = 1_024
@@ -140,8 +146,8 @@ MAX_JOBS_PER_OPERATION = 400
 MAX_JOBS_PER_RESERVE = 100
 
 #: Per-session limits: waiting reserves, jobs that can be pushed to a subscription, and tubes
-#: watched across all subscriptions and waiting reserves. Every node stores these items, and a
-#: single log entry can require scanning all of them.
+#: watched across all waiting reserves and subscriptions without a tube set. Every node stores these
+#: items, and a single log entry can require scanning all of them.
 MAX_WAITING_RESERVES = 128
 MAX_CREDIT = 1_000
 MAX_SESSION_TUBES = 256

@@ -51,11 +51,11 @@ class ChildProcess:
             guard = Guard()
             self.spare_subprocesses = partial(guard.forget, guard.watch_descendants())
 
-    def functions_loaded(self, min_processes: int) -> None:
+    def functions_loaded(self) -> None:
         """Start the first thread. gevent's `patch_all` breaks an import if another thread runs."""
         if not self._is_single:
             signal_at_death_of_parent(0)
-        self.heartbeat.functions_loaded(min_processes)
+        self.heartbeat.functions_loaded()
         start_daemon(self._serve_supervisor)
 
     def send_heartbeats(self, client: Client) -> NoReturn:

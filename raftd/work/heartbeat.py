@@ -20,9 +20,9 @@ _FROZEN_S = 3.0
 #: Seconds for which a process may be frozen if its jobs have no time limit. With the default time
 #: to run, their reservations have expired by then.
 _MAX_FROZEN_S = 60.0
-#: Offsets of the flags, of the minimum number of processes, and of the number of slots.
+#: Offsets of the flags, and of the number of slots.
 _BEAT, _HAS_IMPORTED, _HAS_LOADED, _HAS_RUN_JOBS, _IS_RETIRING, _IS_WAITING = range(6)
-_IS_CONNECTED, _IS_STOPPING, _MIN_PROCESSES, _SLOTS, _HEADER_BYTES = 6, 7, 8, 12, 16
+_IS_CONNECTED, _IS_STOPPING, _SLOTS, _HEADER_BYTES = 6, 7, 12, 16
 #: A running call: the id of its job, or 0, the monotonic time at which its time limit expires, the
 #: number of its job's failed attempts, and its tube, which the supervisor may not know.
 _CALL = Struct("QdQ208p")
@@ -62,8 +62,7 @@ class Heartbeat:
     def imports_ended(self) -> None:
         self._memory[_HAS_IMPORTED] = True
 
-    def functions_loaded(self, min_processes: int = 1) -> None:
-        self._memory[_MIN_PROCESSES] = min_processes
+    def functions_loaded(self) -> None:
         self._memory[_HAS_LOADED] = True
 
     @contextmanager
@@ -111,11 +110,6 @@ class Heartbeat:
     @property
     def is_waiting_for_cluster(self) -> bool:
         return bool(self._memory[_IS_WAITING])
-
-    @property
-    def min_processes(self) -> int:
-        """The number of processes for all tubes, at 100 each, or 0 until they are loaded."""
-        return self._memory[_MIN_PROCESSES]
 
     @property
     def has_run_jobs(self) -> bool:

@@ -163,7 +163,6 @@ class Processes:
                 self._kill_if_overdue(pid, child, elapsed_s)
                 self._log_slow_import(pid, child, elapsed_s)
                 self._use_idle_slots(pid, child, elapsed_s)
-                self._add_processes(child)
         return self._status
 
     def _wait_for_signal(self) -> int:
@@ -248,13 +247,6 @@ class Processes:
             child.is_replaced = True
             self._starts.append((0.0, child.lineage))
 
-    def _add_processes(self, child: _Child) -> None:
-        """Start more processes if `child` has found more than 100 tubes for each process."""
-        if (count := child.heartbeat.min_processes) > self._count and not self._stop_count:
-            self._log(f"running {count} processes, one for every 100 tubes")
-            self._starts += [(0.0, _Lineage()) for _ in range(self._count, count)]
-            self._count = count
-
     def _find_problem(self, child: _Child, now_s: float) -> str:
         """Return the reason to kill a process, or ""."""
         if now_s >= self._grace_end_s + _SHUTDOWN_TIMEOUT_S:
@@ -270,7 +262,6 @@ class Processes:
                 os.close(child.pipe)
                 child.lineage.remove(child)
                 child.lineage.has_loaded |= child.heartbeat.has_loaded
-                self._add_processes(child)
                 self._process_exited(pid, child, os.waitstatus_to_exitcode(wait_status))
 
     def _process_exited(self, pid: int, child: _Child, code: int) -> None:

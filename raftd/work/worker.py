@@ -175,8 +175,6 @@ class JobWorker:
         else:
             has_ended = self._call_at_exit(internal.close)
         self._lifecycle.log_unfinished(has_ended)
-        source = self._lifecycle.source
-        self._control.run_until(lambda: not source.has_other_sessions, _FORCED_EXIT_STEP_S)
         if not has_ended and not self._lifecycle and internal.has_unconfirmed_outcomes(self.client):
             log.warning("could not finish all jobs at exit, so they may run again")
         written: list[bool] = []

@@ -10,7 +10,7 @@ import type { Job } from "./job.js";
 import { describe } from "./outcomes.js";
 import type { Tracing } from "./tracing.js";
 
-const MAX_TUBES = 100;
+const MAX_TUBES = 5000;
 /** Kubernetes kills a process 30 seconds after SIGTERM. */
 const DEFAULT_GRACE_MS = 25_000;
 /** The time that aborted handlers have to clean up, and then the time for releasing their jobs. */

@@ -433,6 +433,14 @@ test("a client can have more workers and tubes than one session", async (t) => {
   assert.deepEqual([await countSessions(), queue.logged], [0, []]);
 });
 
+test("a worker can have 500 tubes", async (t) => {
+  const queue = cluster.connect(t);
+  const tubes = Array.from({ length: 500 }, (_, n) => `wide-${n}`);
+  queue.work(tubes, (job) => job.tube);
+  const id = await queue.put("wide-499", { json: 1 });
+  assert.equal((await queue.wait(id, { timeoutMs: WAIT_MS })).json, "wide-499");
+});
+
 test("a worker is ready when it waits for jobs, or has stopped", async (t) => {
   const queue = cluster.connect(t);
   await queue.work("ready", hang).ready;

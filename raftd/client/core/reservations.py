@@ -252,8 +252,6 @@ class Subscription:
         self.lost_jobs: list[Reservation] = []
         #: The jobs that were reserved when the subscription was last replaced in the cluster.
         self.earlier_jobs: list[Reservation] = []
-        #: Whether the cluster has yet to receive a change of `tubes`.
-        self.is_changing = False
         #: Whether the time limit of a job starts when the program receives it.
         self.auto_start = True
         #: Whether the tubes take turns. Otherwise, they are emptied in the listed order.

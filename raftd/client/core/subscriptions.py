@@ -79,7 +79,7 @@ class Subscriptions(ReservedJobs):
                 subscription.fail(reply if isinstance(reply, RaftdError) else too_many)
 
         earlier = [held for held in self.reservations.values() if held.subscription is subscription]
-        subscription.earlier_jobs, subscription.is_changing = earlier, False
+        subscription.earlier_jobs = earlier
         subscription.delivered = sum(held.is_delivered for held in earlier)
         room = subscription.prefetch - len(earlier) - len(subscription.lost_jobs)
         credit, subscription.unsent_credit = max(0, room), min(0, room)
@@ -234,36 +234,13 @@ class Subscriptions(ReservedJobs):
             self._send(now_s)
 
     def has_earlier_jobs(self, subscription: Subscription) -> bool:
-        """Return whether a job from before `hand_back` or `change_tubes` is still reserved.
+        """Return whether a job from before `hand_back` is still reserved.
 
         The cluster no longer counts such a job toward the concurrency. After a crash, a job that
         was prefetched in the meantime would therefore fail in its place.
         """
         subscription.earlier_jobs = list(filter(self.is_held, subscription.earlier_jobs))
         return bool(subscription.earlier_jobs)
-
-    def change_tubes(
-        self, subscription: Subscription, tubes: list[str], prefetch: int, now_s: float
-    ) -> None:
-        """Reserve up to `prefetch` jobs from `tubes` from now on. No job is released.
-
-        The new subscription starts after the old one has stopped, because its credit depends on the
-        jobs in transit.
-        """
-        id = subscription.id
-
-        def stopped(result: object) -> None:
-            self._reserving_stopped(result)
-            if self._subscriptions.pop(id, None):  # unless it has ended, or the session has
-                subscription.received = 0
-                self.subscribe(subscription, self._link.received_s)
-
-        subscription.tubes, subscription.is_changing = tubes, True
-        subscription.prefetch, subscription.unsent_credit = prefetch, 0
-        self._send_credit(subscription)  # confirm the deliveries, or the reply would list them
-        self._stopping += 1
-        self._enqueue(operations.StopReserving(id), stopped)
-        self._send(now_s)
 
     def hand_back(self, subscription: Subscription, concurrency: int, now_s: float) -> bool:
         """Release the prefetched jobs, and reserve only `concurrency` jobs from now on.

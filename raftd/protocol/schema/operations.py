@@ -9,6 +9,7 @@ from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 
+from raftd.common.limits import MAX_TUBES_PER_REQUEST
 from raftd.protocol.schema import checkpoint_names
 from raftd.protocol.schema.levels import Since, ValuesSince
 from raftd.protocol.schema.policy import PolicyChange
@@ -199,6 +200,9 @@ class Reserve(_Operation, frozen=True, tag=2):
     worker_name: Annotated[str, Since(11, is_optional=True)] = ""
 
 
+_MANY_TUBES = ValuesSince(13, lambda tubes: len(tubes) > MAX_TUBES_PER_REQUEST)
+
+
 class Subscribe(_Operation, frozen=True, tag=3):
     """Deliver jobs from these tubes. Each job uses one credit.
 
@@ -213,7 +217,7 @@ class Subscribe(_Operation, frozen=True, tag=3):
     the delivery, and does not apply to a prefetched job.
     """
 
-    tubes: list[str]
+    tubes: Annotated[list[str], _MANY_TUBES]
     credit: int
     concurrency: int = 0
     reports_start: Annotated[bool, Since(8, is_optional=True)] = False

@@ -245,7 +245,8 @@ class StateMachine(Queue):
 
     def next_due_ms(self) -> int | None:
         """Return the log time at which the next entry is needed, or None. It can be in the past."""
-        if self.closing or self.undispatched or self.clients.detaching:
+        clients = self.clients
+        if self.closing or self.undispatched or clients.detaching or clients.unsettled_sets:
             return self.now_ms
         if not self.timers.count:
             return self.upkeep_due_ms

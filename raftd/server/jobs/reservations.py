@@ -3,9 +3,11 @@
 A tube must never have both an available job and a waiter, or a worker would sit idle. Whatever
 makes a job ready or lifts a limit on concurrency or rate therefore calls `dispatch`. If the entry
 runs out of work units, the tube is listed in `Queue.undispatched`, and the next entry continues.
+A tube set is a waiter even while none of its subscriptions waits (`sessions/tube_sets.py`).
 """
 
 from math import ceil
+from typing import Any
 
 from raftd.common.limits import MAX_CREDIT, MAX_DELIVERED_BYTES
 from raftd.protocol.schema import replies as r
@@ -15,10 +17,10 @@ from raftd.server.jobs.capacity import headroom
 from raftd.server.jobs.containers.timers import Kind, Timer
 from raftd.server.jobs.model.job import URGENT_PRI, WAITING_MS, Job, JobState
 from raftd.server.jobs.model.job_events import JobEventKind
-from raftd.server.jobs.model.session import NO_NODE, AnySession, ConnectionSession, Wait
+from raftd.server.jobs.model.session import NO_NODE, AnySession, ConnectionSession, TubeSet, Wait
 from raftd.server.jobs.model.tube import Tube, Waiter
 from raftd.server.jobs.policies import records, tube_expiry
-from raftd.server.jobs.sessions import runs, waits
+from raftd.server.jobs.sessions import runs, tube_sets, waits
 from raftd.server.jobs.state import Queue
 from raftd.server.jobs.tracking import attempts
 from raftd.server.jobs.workflows import groups, parents_and_replacements, turns
@@ -54,6 +56,9 @@ def dispatch(queue: Queue, tube: Tube) -> None:
                 max_jobs = runs.count_acceptable(queue, waiter, queue.costs.reservation)
             deliver_jobs(queue, waiter, job, max_jobs)
             continue
+        if isinstance(waiter, TubeSet):
+            _offer_to_set(queue, waiter, job)
+            continue
         assert isinstance(waiter, ConnectionSession)
         if waiter.is_closed:
             detach(queue, waiter)
@@ -70,24 +75,58 @@ def dispatch(queue: Queue, tube: Tube) -> None:
         queue.replies.append((node, number, reply))
 
 
+def _offer_to_set(queue: Queue, tube_set: TubeSet, job: Job) -> None:
+    """Pass the next job of a tube to the first waiter of that tube, which is a set."""
+    tube = job.tube
+    if (wait := next(iter(tube_set.waiters), None)) is None:
+        tube_sets.mark_changed(tube_set, tube)
+    elif not (queue.unreachable and _skip_if_unreachable(queue, tube, wait)):
+        tube.waiters.move_to_end(tube_set)
+        max_jobs = 1
+        if tube.ungrouped.count > 1 and len(tube.waiters) == len(tube_set.waiters) == 1:
+            max_jobs = runs.count_acceptable(queue, wait, queue.costs.reservation)
+        deliver_jobs(queue, wait, job, max_jobs)
+
+
+def dispatch_to_set(queue: Queue, tube_set: TubeSet) -> None:
+    """Assign the ready jobs of all tubes of a set to its waiters."""
+    while (wait := next(iter(tube_set.waiters), None)) is not None:
+        if queue.work_units >= queue.work_limit:
+            queue.clients.unsettled_sets[tube_set.number] = tube_set
+            return
+        if queue.unreachable and _skip_if_unreachable(queue, tube_set.tubes[0], wait):
+            continue
+        if (job := tube_sets.choose_job(queue, tube_set)) is None:
+            return
+        max_jobs = 1  # several tubes or waiters take turns
+        if len(tube_set.ranks) == len(tube_set.waiters) == 1 and not tube_set.changed:
+            max_jobs = runs.count_acceptable(queue, wait, queue.costs.reservation)
+        deliver_jobs(queue, wait, job, max_jobs)
+        tube_sets.examine(queue, tube_set, job.tube)
+
+
 def _skip_if_unreachable(queue: Queue, tube: Tube, waiter: Waiter) -> bool:
-    """Remove a waiter from the tube if its node is unreachable. Return whether it is."""
+    """Remove a waiter from the tube or its set if its node is unreachable. Return whether it is."""
+    node, tube_set = NO_NODE, None
     if isinstance(waiter, Wait):
-        node, _ = waiter.session.attached_to or (NO_NODE, 0)
-    else:
-        assert isinstance(waiter, ConnectionSession)
-        node = NO_NODE if waiter.is_closed else waiter.key[0]
+        (node, _), tube_set = waiter.session.attached_to or (NO_NODE, 0), waiter.tube_set
+    elif isinstance(waiter, ConnectionSession) and not waiter.is_closed:
+        node = waiter.key[0]
     gateway = queue.unreachable.get(node)
     if gateway is None or not gateway.since_ms:
         return False
     queue.work_units += queue.costs.command
-    del tube.waiters[waiter]
+    waiters: dict[Any, None] = (tube_set or tube).waiters
+    del waiters[waiter]
     gateway.skipped[tube.name, waiter.id] = None
     return True
 
 
 def dispatch_to(queue: Queue, wait: Wait) -> None:
     """Assign ready jobs to a wait that has just joined the waiters of its tubes."""
+    if wait.tube_set is not None:
+        dispatch_to_set(queue, wait.tube_set)
+        return
     tubes = [tube for tube in wait.tubes if tube.unblocked or tube.blocked]
     if queue.rules.takes_turns and (wait.takes_turns or not wait.is_subscription or len(tubes) > 1):
         order: turns.Order = "listed" if wait.is_subscription else "age"
@@ -109,10 +148,16 @@ def dispatch_to(queue: Queue, wait: Wait) -> None:
 
 
 def dispatch_remaining(queue: Queue) -> None:
-    """Resume dispatching for tubes where an earlier entry hit its work limit."""
+    """Resume dispatching where an earlier entry hit its work limit, and remove unused tube sets."""
     while queue.undispatched and queue.work_units < queue.work_limit:
         _, tube = queue.undispatched.popitem(last=False)
         dispatch(queue, tube)
+    while queue.clients.unsettled_sets and queue.work_units < queue.work_limit:
+        _, tube_set = queue.clients.unsettled_sets.popitem(last=False)
+        if tube_set.subscriptions:
+            dispatch_to_set(queue, tube_set)
+        else:
+            tube_sets.remove(queue, tube_set)
 
 
 def dispatch_unblocked(queue: Queue) -> None:
@@ -142,8 +187,8 @@ def queued_job_removed(queue: Queue, tube: Tube) -> None:
 def deliver_jobs(queue: Queue, wait: Wait, job: Job, max_jobs: int) -> int:
     """Reserve a run of up to `max_jobs` jobs, and deliver it to `wait`. Return its length.
 
-    `job` is the next job of its tube, and `wait` is a waiter of that tube. If no connection is
-    attached, suspend the session instead.
+    `job` is the next job of its tube, and `wait` is a waiter of that tube or of a set with it. If
+    no connection is attached, suspend the session instead.
     """
     session, tube = wait.session, job.tube
     if session.attached_to is None:
@@ -178,7 +223,7 @@ def deliver_jobs(queue: Queue, wait: Wait, job: Job, max_jobs: int) -> int:
     wait.credit -= count
     wait.pushed += count
     if wait.accepts_jobs:
-        tube.waiters.move_to_end(wait)
+        (wait.tube_set or tube).waiters.move_to_end(wait)
     else:
         queue.work_units += len(wait.tubes) * queue.costs.tube
         waits.remove_from_waiters(wait)

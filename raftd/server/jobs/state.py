@@ -39,6 +39,7 @@ from raftd.server.jobs.model.session import (
     ClientSession,
     ConnectionSession,
     GatewayState,
+    TubeSet,
     UnreachableGateway,
 )
 from raftd.server.jobs.model.tube import Counts, Tube
@@ -103,6 +104,10 @@ class Clients:
         self.errors = ErrorTable(tables)
         #: Tokens of reserved jobs that the client had not started when the subscription ended.
         self.prefetched: set[int] = set()
+        self.tube_sets: dict[int, TubeSet] = {}  # by number, in ascending order
+        self.set_tubes = 0  # total number of tubes in these sets
+        #: The sets that a later entry must remove or serve, in order.
+        self.unsettled_sets: OrderedDict[int, TubeSet] = OrderedDict()
 
     def add(self, session: ClientSession) -> None:
         self.sessions[session.number] = session

@@ -224,7 +224,7 @@ class NodeCollector(Collector):
         yield _gauge("raftd_tube_jobs", text, jobs, "tube", "state")
         groups = {tube.name: count_groups(tube) for tube in tubes}
         yield _gauge("raftd_tube_groups", "Groups that have jobs or are held.", groups, "tube")
-        waiting = {tube.name: len(tube.waiters) for tube in tubes}
+        waiting = {tube.name: tube.waiting for tube in tubes}
         yield _gauge("raftd_tube_waiting", "Workers waiting for a job.", waiting, "tube")
         dead = {tube.name: tube.dead for tube in tubes}
         yield _gauge("raftd_tube_dead_jobs", "Dead jobs in any state.", dead, "tube")

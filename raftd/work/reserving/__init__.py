@@ -7,8 +7,6 @@ long.
 With `--burst`, a worker requests jobs one at a time. `burst.py` decides when the burst ends, and
 `postponed_jobs.py` which delayed jobs it awaits.
 
-`rotation.py` changes the tubes of the subscription if they do not all fit in it.
-
 `source.py` hands out the jobs of either kind while slots are free, and retires the process at
 `--max-jobs` or `--max-memory`.
 """

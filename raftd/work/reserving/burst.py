@@ -9,17 +9,16 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
-from math import inf
+from math import ceil, inf
 from time import monotonic
 
 from raftd.client import Children, Client, Job, JobInfo, Refused, internal
 from raftd.client.brokers.policy_reader import find_unreadable, read_policy
 from raftd.client.calls import jobs as job_calls
 from raftd.client.calls.rights import read_rights
-from raftd.common.limits import MAX_GROUPS_LISTED
+from raftd.common.limits import MAX_GROUPS_LISTED, MAX_TUBES_PER_REQUEST
 from raftd.work.options import log
 from raftd.work.reserving.postponed_jobs import PostponedJobs
-from raftd.work.reserving.rotation import split_tubes
 
 #: Number of a parent's pending children in one tube that are examined.
 _MAX_CHILDREN = 100
@@ -141,7 +140,7 @@ _EMPTY_S = 1.0
 
 @dataclass
 class _Part:
-    """Tubes that fit in one request. The cluster compares jobs only within a request."""
+    """Tubes that fit in one reserve. The cluster compares jobs only within a request."""
 
     tubes: list[str]
     #: The priority and the time of its last job. Its next job is rarely more urgent.
@@ -177,7 +176,8 @@ class Burst:
     ) -> None:
         self._client = client
         self._tubes = tubes
-        self._parts = [_Part(part) for part in split_tubes(tubes)]
+        count = ceil(len(tubes) / MAX_TUBES_PER_REQUEST)
+        self._parts = [_Part(list(tubes[start::count])) for start in range(count)]
         self._has_predecessors = has_predecessors
         self._running: list[Job] = []
         self._dependents = DependentJobs(client, tubes, trusts_others)

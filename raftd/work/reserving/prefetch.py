@@ -130,9 +130,7 @@ class Prefetcher:
     def _adjust(self, core: Core, now_s: float) -> None:
         subscription, window = self._subscription, self._window
         count = window.measure(now_s)
-        if subscription.is_closed or subscription.is_changing:
-            return
-        if not subscription.id or not subscription.prefetch:
+        if subscription.is_closed or not subscription.id or not subscription.prefetch:
             return
         has_earlier_jobs = core.has_earlier_jobs(subscription)
         if count and (has_earlier_jobs or self._limits.exist(now_s)):

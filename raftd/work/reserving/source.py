@@ -10,15 +10,13 @@ from math import inf
 from raftd.client import Client, Job, Jobs, internal
 from raftd.client.core.core import Core
 from raftd.client.core.reservations import Subscription
-from raftd.common.limits import MAX_TUBES_PER_REQUEST
 from raftd.common.system.memory import measure_own_peak_bytes
-from raftd.work.control import CHECK_INTERVAL_S, start_daemon
+from raftd.work.control import CHECK_INTERVAL_S
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import WorkOptions, log
 from raftd.work.outcome import Attempt
 from raftd.work.reserving.burst import Burst
 from raftd.work.reserving.prefetch import Prefetcher
-from raftd.work.reserving.rotation import Listing, Rotation
 
 
 class JobSource:
@@ -43,7 +41,6 @@ class JobSource:
         self._burst_lock = threading.Lock()
         #: Keeps the tubes from expiring while the process has jobs but no other subscription.
         self._watch = self._watch_tubes() if options.is_burst else None
-        self._rotation: Rotation | None = None
         self._jobs: Burst | Jobs
         if options.is_burst:
             self._jobs = Burst(
@@ -54,11 +51,9 @@ class JobSource:
             )
         else:
             slots, reserved = heartbeat.slots, self._count_reserved(heartbeat.slots)
-            tubes = options.tubes[:MAX_TUBES_PER_REQUEST]
-            self._jobs = client.jobs(*tubes, prefetch=reserved, concurrency=slots, auto_start=False)
-            if tubes != options.tubes:
-                self._rotation = Rotation(options, self._tubes_listed)
-                start_daemon(self._rotation.run, "rotation")
+            self._jobs = client.jobs(
+                *options.tubes, prefetch=reserved, concurrency=slots, auto_start=False
+            )
 
     @property
     def is_drained(self) -> bool:
@@ -68,11 +63,6 @@ class JobSource:
     @property
     def has_ended(self) -> bool:
         return self._has_ended
-
-    @property
-    def has_other_sessions(self) -> bool:
-        """Whether a session other than that of the worker's client is still open."""
-        return self._rotation is not None and self._rotation.has_sessions
 
     def watch(self, on_change: Callable[[], object]) -> None:
         """Call `on_change` when a job arrives or a slot becomes free. A burst cannot do this."""
@@ -88,8 +78,6 @@ class JobSource:
         if (job := self._reserve(wait)) is None:
             self._free_slots.put(None)
             return None
-        if self._rotation is not None:
-            self._rotation.job_taken(job.tube)
         if next(self._taken) == self._options.max_jobs:
             self._retire(f"reached --max-jobs {self._options.max_jobs}")
         return job
@@ -128,13 +116,11 @@ class JobSource:
         self.stop()
 
     def _watch_tubes(self) -> Jobs:
-        return internal.watch(self._client, self._options.tubes[:MAX_TUBES_PER_REQUEST])
+        return internal.watch(self._client, self._options.tubes)
 
     def stop(self) -> None:
         self._has_ended = True
         self._jobs.stop()
-        if self._rotation is not None:
-            self._rotation.stop()
 
     def close(self) -> None:
         if isinstance(self._jobs, Burst):
@@ -151,28 +137,7 @@ class JobSource:
             internal.run_in_core(self._client, self._resize_subscription)
             for _ in range(added):
                 self.free_slot()
-        if self._rotation is not None:
-            self._rotation.poll()
         return CHECK_INTERVAL_S if self._prefetcher is None else self._prefetcher.adjust()
-
-    def _tubes_listed(self, listing: Listing) -> None:
-        internal.run_in_core(self._client, partial(self._change_tubes, listing))
-
-    def _change_tubes(self, listing: Listing, core: Core, now_s: float) -> None:
-        """Move the tubes with jobs into the subscription, unless it is still being replaced."""
-        assert isinstance(self._jobs, Jobs)
-        assert self._rotation is not None
-        subscription = internal.find_subscription(self._jobs)
-        if self._has_ended or subscription.is_changing:
-            return
-        if not (self._slots and subscription.id and subscription.prefetch):
-            return
-        running = subscription.delivered + len(subscription.lost_jobs)
-        is_starved = not subscription.ready and running < self._slots
-        if (tubes := self._rotation.select(listing, is_starved)) != sorted(subscription.tubes):
-            core.change_tubes(subscription, tubes, self._slots, now_s)
-        elif self._prefetcher is None and not core.has_earlier_jobs(subscription):
-            core.set_prefetch(subscription, self._count_reserved(self._slots), now_s)
 
     def _resize_subscription(self, core: Core, now_s: float) -> None:
         if isinstance(self._jobs, Jobs) and not self._has_ended:

@@ -45,7 +45,6 @@ from raftd.work.options import (
     log,
 )
 from raftd.work.reserving.burst import CONNECT_TIMEOUT_S
-from raftd.work.reserving.rotation import split_tubes
 from raftd.work.startup.application import WorkerApplication
 from raftd.work.startup.lifespans import LIFESPAN_STATUS, Lifespan, Lifespans
 from raftd.work.startup.loading import Assignments, is_pattern, load_lifespan, load_program
@@ -213,7 +212,7 @@ def _run(
             if applications and not heartbeat.is_replacement:
                 _prepare_cluster(applications, options, heartbeat)
             loop = runner.get_loop() if lifespans.needs_loop else loop
-            (child or heartbeat).functions_loaded(min_processes=len(split_tubes(options.tubes)))
+            (child or heartbeat).functions_loaded()
             worker = JobWorker(
                 options, functions, heartbeat, loop, logs_in_loop, manage_connections
             )

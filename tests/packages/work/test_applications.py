@@ -2,14 +2,12 @@
 
 import os
 import signal
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from raftd.client import Client
 from raftd.testing.local_cluster import LocalCluster, wait_for
-from raftd.work.reserving.rotation import ActiveTubes, list_tubes
 from tests.packages.client.harness import url
 from tests.packages.work.harness import NO_SUPERVISOR
 from tests.support import forks
@@ -76,12 +74,6 @@ def list_runs(workers):
     return [line for line in workers.notes().splitlines() if not line.startswith(("entered", "go"))]
 
 
-def wait_until_active(queue, jobs):
-    """Wait until the subscription has the tubes of `jobs`. A further session watches all tubes."""
-    tubes = [queue.peek(job).tube for job in jobs]
-    wait_for(lambda: all(queue.stats(tube).watching == 2 for tube in tubes), 20, "they are active")
-
-
 def list_reserved(queue, jobs):
     return [job for job in jobs if (found := queue.peek(job)) and found.state == "reserved"]
 
@@ -121,7 +113,7 @@ def test_invalid_selection(workers, put, arguments, error):
 @pytest.mark.extended
 def test_every_process_serves_a_busy_task(workers, queue, put):
     jobs = [put(250, "started", waits=True) for _ in range(3)]
-    worker = workers.start_app("apps:large")
+    worker = workers.start_app("apps:large", "--processes=3")
     with ThreadPoolExecutor() as pool:
         end = pool.submit(workers.wait, worker)
         try:
@@ -154,7 +146,6 @@ def test_priorities_and_turns_apply_to_all_tasks(workers, queue, put, start_larg
     workers.wait_for("first")
     jobs = [put(task, str(task), priority=9) for task in (1, 1, 150, 150, 299, 299)]
     jobs.append(put(200, "urgent", priority=1))
-    wait_until_active(queue, jobs)
     workers.note("go")
     for job in jobs:
         queue.wait(job, 20)
@@ -167,7 +158,6 @@ def test_only_running_jobs_are_reserved_and_lose_an_attempt(workers, queue, put,
     jobs = [put(task, "started", waits=True) for task in (0, 1, 120, 121, 250, 251)]
     worker, _ = start_large("--concurrency=2")
     workers.wait_for("started", 2)
-    wait_until_active(queue, jobs)
     running = list_reserved(queue, jobs)
     assert len(running) == sum(queue.peek(job).reserves for job in jobs) == 2
     os.kill(worker.pid, signal.SIGKILL)
@@ -227,21 +217,21 @@ def test_waiting_job_keeps_its_unique_key(workers, queue, put, start_large):
     workers.wait_for("first")
     tube = f"{workers.tube}.large.t250"
     job, _ = queue.put_unique(tube, "{}", "key", until="reserved")
-    wait_until_active(queue, [job])
     assert tuple(queue.put_unique(tube, "{}", "key", until="reserved")) == (job, False)
 
 
 @pytest.mark.extended
-def test_idle_worker_keeps_its_subscription(workers, queue, put, start_large):
-    start_large()
-    queue.wait(put(299), 30)
-
-    def count_watchers():
-        return [each.watching for each in queue.tubes() if each.tube.startswith(workers.tube)]
-
-    before = count_watchers()
-    time.sleep(1.2)
-    assert (count_watchers(), sum(before)) == (before, 400)
+def test_one_process_with_one_subscription_serves_all_tasks(workers, queue, put):
+    worker = workers.start_app("apps:large")
+    with ThreadPoolExecutor() as pool:
+        end = pool.submit(workers.wait, worker)
+        try:
+            assert len({queue.wait(put(task), 30).json for task in range(0, 300, 10)}) == 1
+            stats = [each for each in queue.tubes() if each.tube.startswith(workers.tube)]
+            assert [each.watching for each in stats] == [1] * 300
+        finally:
+            worker.terminate()
+    assert end.result()[0] == 0
 
 
 @pytest.mark.extended
@@ -262,33 +252,3 @@ def test_worker_without_the_read_right_serves_all_tasks(tmp_path, workers, put, 
             for task in 299, 0, 150:
                 queue.put(f"{workers.tube}.large.t{task:03}", json={"text": f"ran {task}"})
                 workers.wait_for(f"ran {task}")
-
-
-def test_listing_skips_the_tubes_of_others(workers, queue):
-    ready, paused, empty, missing = (f"{workers.tube}.{name}" for name in ("a", "b", "y9", "z"))
-    for tube in ready, paused, *(f"{workers.tube}.{name}{n}" for name in "my" for n in range(9)):
-        queue.put(tube, "")
-    queue.pause(paused, 600)
-    queue.declare(empty)
-    listing = list_tubes(queue, [missing, empty, ready, paused])
-    assert listing == {ready: True, paused: False, empty: False}
-
-
-TUBES = [f"t{number:03}" for number in range(300)]
-
-
-def test_least_recently_used_empty_tube_is_replaced():
-    active = ActiveTubes(TUBES)
-    active.job_taken("t001")
-    listing = {tube: tube in ("t000", "t100", "t299") for tube in TUBES}
-    assert set(active.select(listing, False)) ^ set(TUBES[:100]) == {"t002", "t003", "t100", "t299"}
-
-
-@pytest.mark.parametrize("listing", [dict.fromkeys(TUBES, True), {}], ids=["ready", "unreadable"])
-def test_tubes_with_jobs_are_replaced_only_after_their_turn(listing):
-    active = ActiveTubes(TUBES)
-    assert active.select(listing, False) == TUBES[:100]
-    for _ in range(100):
-        active.job_taken("t000")
-    assert active.select(listing, False) == ["t000", *TUBES[51:150]]
-    assert {tube for _ in range(6) for tube in active.select(listing, True)} == set(TUBES)

@@ -20,6 +20,8 @@ const STOP_LEVEL = 13;
 const WORKFLOWS_LEVEL = 13;
 /** From this level on, there are patterns of tubes, and erasures. */
 const ERASURE_LEVEL = 13;
+/** From this level on, a subscription can have more than 100 tubes. */
+const MANY_TUBES_LEVEL = 13;
 export const MAX_CREDIT = 1000;
 export const MAX_JOBS_PER_PUT = 1000;
 export const MAX_JOBS_PER_OPERATION = 400;
@@ -353,7 +355,9 @@ export function toPush(subscription: number, reply: Fields): Push | undefined {
 /** Ask for jobs, which use one credit each. The result is the ID of the subscription. */
 export function subscribe(tubes: readonly string[], credit: number, concurrency: number) {
   const [reportsStart, takesTurns] = [true, tubes.length > 1];
-  return operation([3, tubes, credit, concurrency, reportsStart, takesTurns], (_, id) => id);
+  const fields = [3, tubes, credit, concurrency, reportsStart, takesTurns];
+  const level = tubes.length > 100 ? MANY_TUBES_LEVEL : MIN_LEVEL;
+  return { ...operation(fields, (_, id) => id), level };
 }
 
 /** Confirm the deliveries up to number `received`, and add credit. */

@@ -189,10 +189,11 @@ export class Session {
     };
   }
 
-  /** Return whether the cluster would accept another subscription with this number of tubes. */
+  /** Return whether the cluster is sure to accept a subscription with this number of tubes. */
   hasRoomFor(tubeCount: number): boolean {
     const total = [...this.listeners].reduce((sum, each) => sum + each.tubeCount, tubeCount);
-    return this.listeners.size < MAX_SUBSCRIPTIONS && total <= MAX_WATCHED_TUBES;
+    const { size } = this.listeners;
+    return size === 0 || (size < MAX_SUBSCRIPTIONS && total <= MAX_WATCHED_TUBES);
   }
 
   /** Return whether all renewals and outcomes have been sent or, with `willSend`, can be sent. */

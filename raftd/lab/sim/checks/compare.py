@@ -8,14 +8,14 @@ from typing import Any
 
 import msgspec
 
-from raftd.lab.sim.model import budgets, dependencies, groups, policies
+from raftd.lab.sim.model import budgets, dependencies, groups, policies, tube_sets
 from raftd.lab.sim.model.queue import Model
 from raftd.lab.sim.model.sessions import unfinished
 from raftd.protocol.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL
 from raftd.server.jobs.machine import StateMachine
 from raftd.server.jobs.model.job import Job, JobState
-from raftd.server.jobs.model.session import ConnectionSession
-from raftd.server.jobs.model.tube import Tube
+from raftd.server.jobs.model.session import ConnectionSession, TubeSet
+from raftd.server.jobs.model.tube import Tube, Waiter
 from raftd.server.jobs.tracking.job_details import AttemptState
 from raftd.server.jobs.workflows.journals import Journal
 from raftd.server.jobs.workflows.turns import find_next
@@ -103,7 +103,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             else None,
             "declaration": (found := machine.policies.declarations.get(tube.name)) and found.digest,
             "put, deleted": [tube.total_jobs, tube.cmd_delete],
-            "using, watching": [tube.using, tube.watching],
+            "using, watching": [tube.using, tube.watchers],
             "groups": _describe_groups(tube),
             "turn, yields": [
                 *(tube.turn, tube.yield_until_ms, tube.yield_pri, tube.owes_turn),
@@ -211,11 +211,21 @@ def describe_machine(machine: StateMachine) -> list[Description]:
         "tubes with waiters and ready jobs": [
             tube.name
             for tube in machine.tubes.values()
-            if tube.waiters
+            if any(_must_be_served(machine, waiter) for waiter in tube.waiters)
             and find_next(machine, tube, machine.now_ms)
             and not machine.is_limited(tube)
         ],
-        "watches": machine.watches,
+        "watches": machine.watches - machine.clients.set_tubes,
+        "tube sets": {
+            number: [
+                [tube.name for tube in tube_set.tubes],
+                {tube.name for tube in tube_set.changed},
+                {tube.name: rank for tube, rank in tube_set.ranks.items()},
+                [wait.id for wait in tube_set.waiters],
+            ]
+            for number, tube_set in machine.clients.tube_sets.items()
+        },
+        "unsettled sets": list(machine.clients.unsettled_sets),
         "undispatched": list(machine.undispatched),
         "unreachable": {
             node: [row.since_ms, list(row.skipped)] for node, row in machine.unreachable.items()
@@ -445,6 +455,16 @@ def describe_model(model: Model) -> list[Description]:
             len(session["watched"]) for session in [*model.sessions.values(), *model.closing]
         )
         + sum(len(wait["tubes"]) for wait in model.client_waits()),
+        "tube sets": {
+            number: [
+                tube_set["tubes"],
+                {*tube_set["tubes"]} - tube_set["orders"].keys(),
+                tube_set["ranks"],
+                list(map(model.waiter_id, tube_sets.list_waiters(model, tube_set))),
+            ]
+            for number, tube_set in model.tube_sets.items()
+        },
+        "unsettled sets": model.unsettled_sets,
         "undispatched": model.undispatched,
         "unreachable": model.unreachable,
         "closing": [
@@ -572,9 +592,16 @@ def _describe_tube(model: Model, name: str) -> Description:
         "using, watching": [
             sum(session["used"] == name and bool(session["watched"]) for session in sessions),
             sum(name in session["watched"] for session in sessions)
-            + sum(name in wait["tubes"] for wait in model.client_waits()),
+            + sum(name in tube_sets.list_tubes(wait) for wait in model.client_waits()),
         ],
     }
+
+
+def _must_be_served(machine: StateMachine, waiter: Waiter) -> bool:
+    """A tube set waits only for its subscriptions, and can have left them to the next entry."""
+    if isinstance(waiter, TubeSet):
+        return bool(waiter.waiters) and waiter.number not in machine.clients.unsettled_sets
+    return True
 
 
 def _urgent(model: Model, tube: str | None) -> int:

@@ -16,7 +16,12 @@ import msgspec
 from raftd.client.core.core import Core
 from raftd.client.core.reservations import Reservation, Subscription
 from raftd.client.retry import Retry
-from raftd.common.limits import HOST_TIMEOUT_S, MAX_PATIENCE_MS, MIN_STORED_BODY_BYTES
+from raftd.common.limits import (
+    HOST_TIMEOUT_S,
+    MAX_PATIENCE_MS,
+    MAX_TUBES_PER_REQUEST,
+    MIN_STORED_BODY_BYTES,
+)
 from raftd.lab.sim.checks import Checks
 from raftd.lab.sim.checks.recorded_calls import HandBack, RecordedCall
 from raftd.lab.sim.checks.records import require
@@ -221,7 +226,7 @@ class SimSession:
                     )
                 )
             case "subscribe" if self._subscription is None:
-                tubes = [tube, "tube0", "tube1"][: 1 + z // 2 % 3]
+                tubes = self._widen([tube, "tube0", "tube1"][: 1 + z // 2 % 3], y // 4)
                 self._subscription = Subscription(tubes, 1 + y % 4, lambda: None, 1 + z % 2)
                 self._subscription.takes_turns = z % 7 != 0
                 self.core.subscribe(self._subscription, self._now_s)
@@ -345,11 +350,17 @@ class SimSession:
         until_s = self._now_s + (0, 1, 8)[number % 3]
         self.core.wait(awaited, self._now_s, until_s, until_s + 1, _ignore_result)
 
+    def _widen(self, tubes: list[str], number: int) -> list[str]:
+        """Return a list that may need a tube set. Repeated names spare the model 100 tubes."""
+        many = (tubes + [f"tube{each}" for each in range(self._tubes)]) * MAX_TUBES_PER_REQUEST
+        is_wanted = self._world.options.has_tube_sets and number % 5
+        return many if is_wanted and self._is_supported(operations.Subscribe(many, 1)) else tubes
+
     def _prefetch(self, tube: str, y: int, z: int) -> None:
         """Raise the prefetch count, hand the prefetched jobs back, or both, as a worker does."""
         subscription = self._subscription
         if subscription is None or subscription.is_closed:
-            self._subscription = Subscription([tube], 2 + y % 4, lambda: None)
+            self._subscription = Subscription(self._widen([tube], z), 2 + y % 4, lambda: None)
             self.core.subscribe(self._subscription, self._now_s)
         elif subscription.id and subscription.prefetch:
             if y % 3 != 0:

@@ -24,6 +24,7 @@ from raftd.lab.sim.model import (
     reachability,
     schedules,
     tracking,
+    tube_sets,
 )
 from raftd.lab.sim.model import sessions as clients
 from raftd.lab.sim.model import tube_expiry as leases
@@ -116,6 +117,9 @@ class Model:
         self.closing: list[dict[str, Any]] = []
         #: Tubes with ready jobs for waiting sessions, left over because a budget was exhausted.
         self.undispatched: list[str] = []
+        self.tube_sets: dict[int, tube_sets.TubeSet] = {}
+        #: The numbers of the tube sets that a later entry must remove or serve.
+        self.unsettled_sets: list[int] = []
         #: Timers of closed sessions: time, kind and session.
         self._closed_session_timers: list[tuple[int, int, tuple[int, int, int]]] = []
         self.index = self.now_ms = 0
@@ -232,8 +236,8 @@ class Model:
         }
         for session in [*self.sessions.values(), *self.closing]:
             names |= {session["used"], *session["watched"]}
-        for wait in self.client_waits():
-            names |= set(wait["tubes"])
+        for watcher in [*self.client_waits(), *self.tube_sets.values()]:
+            names |= set(watcher["tubes"])
         return names.union(*(client["declared"] for client in self.clients.values()))
 
     def client_waits(self) -> list[dict[str, Any]]:
@@ -254,13 +258,14 @@ class Model:
         )
 
     def waiters(self, tube: str) -> list[dict[str, Any]]:
-        """Return the sessions (even if closed) and client requests waiting on a tube, in order."""
+        """Return the waiters of a tube in order: sessions (even closed), requests and sets."""
         waiting = [
             waiter
             for waiter in [*self.sessions.values(), *self.closing]
             if waiter["wait"] and tube in waiter["permitted"]
         ]
-        waiting += [wait for wait in self.client_waits() if tube in wait["orders"]]
+        others = [*self.client_waits(), *self.tube_sets.values()]
+        waiting += [waiter for waiter in others if tube in waiter["orders"]]
         return sorted(waiting, key=lambda waiter: int(reachability.find_orders(waiter)[tube]))
 
     def find_idle_workers(self, tube: str) -> list[dict[str, Any]]:
@@ -274,6 +279,8 @@ class Model:
 
     @staticmethod
     def waiter_id(waiter: dict[str, Any]) -> tuple[int, int, int]:
+        if "ranks" in waiter:
+            return 0, 0, waiter["number"]
         return (
             (0, waiter["client"], waiter["request_id"])
             if "orders" in waiter
@@ -351,7 +358,7 @@ class Model:
         sessions = [*self.sessions.values(), *self.closing]
         pause, until = self.pause_lengths.get(name, 0), self.pauses.get(name)
         watch_lists = [session["watched"] for session in sessions]
-        watch_lists += [wait["tubes"] for wait in self.client_waits()]
+        watch_lists += map(tube_sets.list_tubes, self.client_waits())
         states, blocked = ("reserved", "delayed", "buried"), groups.count_blocked(self, name)
         stats = {
             "name": f'"{name}"',
@@ -364,7 +371,7 @@ class Model:
                 session["used"] == name and bool(session["watched"]) for session in sessions
             ),
             "current-watching": sum(name in tubes for tubes in watch_lists),
-            "current-waiting": len(self.waiters(name)),
+            "current-waiting": tube_sets.count_waiters(self, name),
             "cmd-delete": self.deletes.get(name, 0),
             "cmd-pause-tube": self.pause_counts.get(name, 0),
             "pause": pause // 1000 if until is not None else 0,
@@ -417,9 +424,8 @@ class Model:
     @property
     def has_deferred_work(self) -> bool:
         """Whether the next entry has deferred work to do, even if no time passes."""
-        return bool(
-            self.closing or self.detaching or self.undispatched or self._first_due() is not None
-        )
+        is_dispatching = self.undispatched or self.unsettled_sets
+        return bool(self.closing or self.detaching or is_dispatching or self._first_due())
 
     def spend(self, units: int) -> None:
         self.remaining_units -= units
@@ -622,8 +628,11 @@ class Model:
                 return
             if reachability.skip(self, tube, waiters[0]):
                 continue
+            if "ranks" in waiters[0]:
+                tube_sets.offer(self, waiters[0], job)
+                continue
             if "orders" in waiters[0]:
-                clients.serve(self, tube, waiters[0], job)
+                self.serve(waiters[0], job)
                 continue
             if waiters[0] in self.closing:
                 self._detach(waiters[0])
@@ -637,6 +646,14 @@ class Model:
     def _dispatch_remaining(self) -> None:
         while self.undispatched and self.remaining_units > 0:
             self.dispatch(self.undispatched.pop(0))
+        tube_sets.settle(self)
+
+    def serve(self, wait: dict[str, Any], job: dict[str, Any]) -> None:
+        clients.serve(self, job["tube"], wait, job)
+
+    def rejoin_set(self, wait: dict[str, Any]) -> None:
+        wait["orders"].setdefault(tube_sets.LINE, self.next_order())
+        tube_sets.dispatch(self, wait["set"])
 
     def next_order(self) -> int:
         self._order += 1

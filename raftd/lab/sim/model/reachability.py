@@ -13,6 +13,8 @@ def find_orders(waiter: Waiter) -> Any:
 
 def skip(model: Model, tube: str, waiter: Waiter) -> bool:
     """Remove a waiter from the tube if its node is unreachable. Return whether it is."""
+    if "ranks" in waiter:  # a tube set checks its own waiters
+        return False
     if "orders" in waiter:
         connection = model.clients[waiter["client"]]["connection"]
     else:
@@ -20,7 +22,10 @@ def skip(model: Model, tube: str, waiter: Waiter) -> bool:
     since_ms, skipped = model.unreachable.get(connection and connection[0], (0, []))
     if since_ms:
         model.spend(model.cost["command"])
-        del find_orders(waiter)[tube]
+        if waiter.get("set"):
+            waiter["orders"] = {}
+        else:
+            del find_orders(waiter)[tube]
         if (row := (tube, model.waiter_id(waiter))) not in skipped:
             skipped.append(row)
     return bool(since_ms)
@@ -33,7 +38,9 @@ def change(model: Model, node: int, is_reachable: bool) -> None:
         tube, id = row[1].pop(0)
         model.spend(model.cost["command"])
         for waiter in model.find_idle_workers(tube):
-            if model.waiter_id(waiter) == id:
+            if model.waiter_id(waiter) == id and waiter.get("set"):
+                model.rejoin_set(waiter)
+            elif model.waiter_id(waiter) == id:
                 find_orders(waiter).setdefault(tube, model.next_order())
                 model.dispatch(tube)
     if row == [0, []]:

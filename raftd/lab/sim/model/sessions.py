@@ -30,6 +30,7 @@ from raftd.lab.sim.model import (
     schedules,
     tracking,
     tube_expiry,
+    tube_sets,
 )
 from raftd.lab.sim.model.auth import erasure
 from raftd.lab.sim.model.auth import required_rights as rights
@@ -199,6 +200,9 @@ def end(model: Model, session: Session, releases: bool = False) -> None:
     for wait in session["waits"]:
         _keep_prefetched(model, wait)
     number = session["number"]
+    waits = session["waits"]
+    while waits:
+        tube_sets.wait_ended(model, waits.pop(0))
     del model.clients[number]
     if number in model.detaching:
         model.detaching.remove(number)
@@ -488,7 +492,7 @@ def _new_wait(
         "subscription": subscription,
         "until": until,
     }
-    wait |= {"suspended": False, "orders": {}, "pushed": 0, "unconfirmed": []}
+    wait |= {"suspended": False, "set": None, "orders": {}, "pushed": 0, "unconfirmed": []}
     wait |= {"concurrency": 0, "recent_timeouts": 0, "tokens": [], "reports_start": False}
     session["waits"].append(wait)
     return wait
@@ -556,9 +560,15 @@ def _subscribe(
         or sum(wait["subscription"] for wait in session["waits"]) >= _MAX_SUBSCRIPTIONS
     ):
         return [TOO_MANY]
-    wait = _new_wait(model, session, id, tubes, credit, subscription=True)
+    shared = list(dict.fromkeys(tubes)) if len(tubes) > tube_sets.MAX_OWN_TUBES else []
+    watched = sum(len(wait["set"]["tubes"]) for wait in session["waits"] if wait["set"])
+    if watched + len(shared) > tube_sets.MAX_SESSION_TUBES:
+        return [TOO_MANY]
+    wait = _new_wait(model, session, id, [] if shared else tubes, credit, subscription=True)
     if wait is None:
         return [TOO_MANY]
+    if shared:
+        wait["set"] = tube_sets.find_or_create(model, shared, takes_turns)
     _set_concurrency(model, wait, concurrency)
     wait["reports_start"] = reports_start and model.level >= tracking.LEVEL
     wait["takes_turns"] = takes_turns and model.level >= groups.TURNS_LEVEL
@@ -605,7 +615,11 @@ def _serve_now(model: Model, session: Session, wait: Wait) -> None:
             if token and not _find_still_reserved(model, session, [(id, token)]):
                 wait["unconfirmed"][place] = (id, 0, 0)
                 wait["credit"] += 1
-    if can_receive_jobs(wait) and not session["silent"]:
+    if not can_receive_jobs(wait) or session["silent"]:
+        return
+    if wait["set"]:
+        model.rejoin_set(wait)
+    else:
         _join_queues(model, wait)
         _dispatch_to(model, wait)
 
@@ -653,7 +667,7 @@ def serve(model: Model, tube: str, wait: Wait, job: dict[str, Any]) -> None:
     wait["pushed"] += 1
     wait["unconfirmed"].append((job["id"], job["token"], _count_delivery_bytes(job)))
     if can_receive_jobs(wait):
-        wait["orders"][tube] = model.next_order()
+        wait["orders"][tube_sets.LINE if wait["set"] else tube] = model.next_order()
     else:
         model.spend(len(wait["tubes"]) * model.cost["tube"])
         wait["orders"] = {}
@@ -666,6 +680,7 @@ def _refuse_wait(model: Model, session: Session, wait: Wait) -> None:
     """End a wait whose user has lost the right to work."""
     _keep_prefetched(model, wait)
     session["waits"].remove(wait)
+    tube_sets.wait_ended(model, wait)
     model.drop_unused_tubes()
     if not wait["subscription"]:
         session["unconfirmed_reserves"][wait["request_id"]] = []
@@ -696,6 +711,7 @@ def _cancel(model: Model, session: Session, id: int, which: int) -> list[Any]:
                 return [JOBS, []]
             _keep_prefetched(model, wait)
             session["waits"].remove(wait)
+            tube_sets.wait_ended(model, wait)
             return [
                 JOBS,
                 _find_still_reserved(

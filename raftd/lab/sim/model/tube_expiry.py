@@ -35,7 +35,7 @@ def update(model: Model) -> None:
 def _is_in_use(model: Model, tube: str) -> bool:
     return (
         any(tube in session["watched"] for session in [*model.sessions.values(), *model.closing])
-        or any(tube in wait["tubes"] for wait in model.client_waits())
+        or any(tube in row["tubes"] for row in [*model.client_waits(), *model.tube_sets.values()])
         or any(tube in client["declared"] for client in model.clients.values())
         or bool(model.in_state("reserved", tube))
     )

@@ -23,6 +23,7 @@ from raftd.lab.sim.mutants import (
     snapshots,
     storage,
     tracking,
+    tube_sets,
     workflows,
 )
 from raftd.lab.sim.mutants.registry import (
@@ -55,5 +56,6 @@ __all__ = [
     "snapshots",
     "storage",
     "tracking",
+    "tube_sets",
     "workflows",
 ]

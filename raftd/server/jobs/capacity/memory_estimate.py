@@ -27,6 +27,7 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
     stored_bytes += bodies.total_bytes - large_bytes
     # Sessions, and the growth of jobs that run or fail.
     other_bytes = len(clients.sessions) * sizes.SESSION + queue.watches * sizes.WATCH
+    other_bytes += clients.set_tubes * sizes.SET_TUBE
     for gateway in queue.gateways.values():
         other_bytes += len(gateway.sessions) * sizes.CONNECTION
     has_margins = queue.rules.enforces_limits

@@ -1,7 +1,7 @@
 """The sessions that reserve jobs, their waits, and the gateways that own connections."""
 
 from collections import OrderedDict, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 
@@ -202,7 +202,7 @@ class ClientSession(AnySession):
         #: client's last request. Until its next request, the client is assumed not to have started
         #: other jobs in their place.
         self.recent_timeouts: dict[int, int] = {}
-        self.watching = 0  # number of tubes in all waits
+        self.watching = 0  # number of tubes in all waits, without their tube sets
         self.declared: dict[str, Tube] = {}  # temporary tubes
 
     @property
@@ -254,6 +254,7 @@ class Wait:
 
     session: ClientSession
     request_id: int
+    #: Empty if the wait has a `tube_set`.
     tubes: list[Tube]
     credit: int
     is_subscription: bool
@@ -273,6 +274,12 @@ class Wait:
     #: Whether the client reports when it starts a job with a time limit.
     reports_start: bool = False
     takes_turns: bool = False
+    tube_set: TubeSet | None = None
+
+    @property
+    def all_tubes(self) -> Collection[Tube]:
+        """The tubes of the wait or of its set."""
+        return self.tubes if self.tube_set is None else self.tube_set.positions
 
     @property
     def id(self) -> tuple[int, int, int]:
@@ -298,6 +305,47 @@ class Wait:
             and self.credit > 0
             and self.unconfirmed_bytes < MAX_DELIVERED_BYTES
         )
+
+
+#: The sort key of a tube in its set, which ends with its position there. Empty without a job.
+Rank = tuple[int, ...]
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class TubeSet:
+    """The tubes that several subscriptions share (`sessions/tube_sets.py`)."""
+
+    number: int
+    takes_turns: bool
+    tubes: list[Tube] = field(default_factory=list)
+    positions: dict[Tube, int] = field(default_factory=dict)  # in `tubes`
+    subscriptions: int = 0
+    #: The subscriptions that accept a job, in order of arrival.
+    waiters: OrderedDict[Wait, None] = field(default_factory=OrderedDict)
+    #: The tubes among whose waiters the set is not. Their order has no effect.
+    changed: OrderedDict[Tube, None] = field(default_factory=OrderedDict)
+    #: The tubes that had a job when they were last examined, and their sorted ranks.
+    ranks: dict[Tube, Rank] = field(default_factory=dict)
+    order: SortedPages[Rank] = field(default_factory=SortedPages)
+
+    @property
+    def id(self) -> tuple[int, int, int]:
+        """The id among the waiters of a tube. No client session has the number 0."""
+        return NO_NODE, 0, self.number
+
+    def matches(self, tubes: list[Tube], takes_turns: bool) -> bool:
+        return self.takes_turns == takes_turns and self.tubes == tubes
+
+    def set_rank(self, tube: Tube, rank: Rank) -> bool:
+        """Replace the rank of a tube. Return whether it has changed."""
+        if (before := self.ranks.get(tube, ())) == rank:
+            return False
+        if before:
+            self.order.remove(self.ranks.pop(tube))
+        if rank:
+            self.order.add(rank)
+            self.ranks[tube] = rank
+        return True
 
 
 @dataclass(slots=True, eq=False, repr=False)

@@ -1,7 +1,7 @@
 """A tube: its queues of jobs, its waiting sessions and its counters."""
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Protocol
@@ -29,10 +29,19 @@ PRI_AND_ID: Callable[[ReadyJob], tuple[int, int]] = attrgetter("pri", "id")
 
 
 class Waiter(Protocol):
-    """A `ConnectionSession` or a `Wait` that waits for a job of a tube."""
+    """A `ConnectionSession`, a `Wait` or a `TubeSet` that waits for a job of a tube."""
 
     @property
     def id(self) -> tuple[int, int, int]: ...
+
+
+class SharedWaiter(Waiter, Protocol):
+    """A `TubeSet`: one waiter for several `subscriptions`, of which the `waiters` have credit."""
+
+    subscriptions: int
+
+    @property
+    def waiters(self) -> Collection[Waiter]: ...
 
 
 @dataclass(slots=True)
@@ -100,6 +109,8 @@ class Tube:
     buried: JobIndex = field(default_factory=SortedPages)
     #: In order of arrival.
     waiters: OrderedDict[Waiter, None] = field(default_factory=OrderedDict)
+    #: The tube sets that contain the tube. Each counts once in `watching`.
+    sets: tuple[SharedWaiter, ...] = ()
     is_declared: bool = False
     lease: Lease | None = None
     declaring: int = 0  # number of client sessions that declared it as temporary
@@ -153,6 +164,28 @@ class Tube:
     def counts(self) -> Counts:
         delayed, buried = len(self.delayed), len(self.buried)
         return Counts(self.urgent, self.unblocked, self.reserved, delayed, buried, self.blocked)
+
+    @property
+    def waiting(self) -> int:
+        """Number of sessions and subscriptions that wait for a job."""
+        count = len(self.waiters)
+        for each in self.sets:
+            count += len(each.waiters) - (each in self.waiters)
+        return count
+
+    @property
+    def watchers(self) -> int:
+        """Number of sessions and subscriptions that watch the tube."""
+        count = self.watching
+        for each in self.sets:
+            count += each.subscriptions - 1
+        return count
+
+    def list_waiting(self) -> Iterator[Waiter]:
+        """Yield the sessions and subscriptions that wait for a job."""
+        yield from (waiter for waiter in self.waiters if waiter not in self.sets)
+        for each in self.sets:
+            yield from each.waiters
 
     @property
     def is_limited(self) -> bool:

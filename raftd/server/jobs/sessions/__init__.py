@@ -6,7 +6,7 @@ session belongs to the cluster, and a client can resume it on any node. Both kin
 first-in, first-out queue of a tube.
 
 Read `connections.py` for the first kind, and `clients.py`, `waits.py` and `subscriptions.py` for
-the second. Three files apply to both kinds: in `runs.py`, a session reserves or completes several
-jobs together, in `reachability.py`, the leader cannot reach a session's node, and in `workers.py`,
-an operator ends a session.
+the second, with `tube_sets.py` for subscriptions to many tubes. Three files apply to both kinds: in
+`runs.py`, a session reserves or completes several jobs together, in `reachability.py`, the leader
+cannot reach a session's node, and in `workers.py`, an operator ends a session.
 """

@@ -29,7 +29,11 @@ def set_reachability(queue: Queue, change: Reachability) -> None:
     while unreachable.skipped and queue.work_units < queue.work_limit:
         (name, id), _ = unreachable.skipped.popitem(last=False)
         queue.work_units += queue.costs.command
-        if (waiter := _find_waiter(queue, name, *id)) is not None:
+        waiter = _find_waiter(queue, name, *id)
+        if isinstance(waiter, Wait) and waiter.tube_set is not None:
+            waiter.tube_set.waiters[waiter] = None
+            reservations.dispatch_to_set(queue, waiter.tube_set)
+        elif waiter is not None:
             queue.tubes[name].waiters[waiter] = None
             reservations.dispatch(queue, queue.tubes[name])
     if not unreachable.skipped:

@@ -7,7 +7,12 @@ blocked reserve is a `Wait`, and has the id of the request that created it.
 
 from collections import deque
 
-from raftd.common.limits import MAX_CREDIT, MAX_DELIVERED_BYTES, MAX_WAITING_RESERVES
+from raftd.common.limits import (
+    MAX_CREDIT,
+    MAX_DELIVERED_BYTES,
+    MAX_TUBES_PER_REQUEST,
+    MAX_WAITING_RESERVES,
+)
 from raftd.protocol.schema import operations as o
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.commands import Liveness
@@ -80,7 +85,10 @@ def subscribe(
         or sum(wait.is_subscription for wait in session.waits.values()) >= MAX_SUBSCRIPTIONS
     ):
         return r.TooMany()
-    wait = waits.open_wait(queue, session, session.last_id, subscribe.tubes, subscribe.credit, True)
+    if len(tubes := subscribe.tubes) > MAX_TUBES_PER_REQUEST:
+        wait = waits.open_wait_with_set(queue, session, subscribe)
+    else:
+        wait = waits.open_wait(queue, session, session.last_id, tubes, subscribe.credit, True)
     if wait is None:
         return r.TooMany()
     _set_concurrency(queue, wait, subscribe.concurrency)

@@ -7,8 +7,9 @@ A wait is among the `waiters` of its tubes only while its client can receive a j
 from collections.abc import Iterable
 from itertools import islice
 
-from raftd.common.limits import MAX_SESSION_TUBES
+from raftd.common.limits import MAX_SESSION_SET_TUBES, MAX_SESSION_TUBES
 from raftd.protocol.schema import replies as r
+from raftd.protocol.schema.operations import Subscribe
 from raftd.protocol.schema.users import Right
 from raftd.server.jobs.auth import permissions
 from raftd.server.jobs.capacity import headroom
@@ -17,6 +18,7 @@ from raftd.server.jobs.containers.timers import Kind
 from raftd.server.jobs.model.job import Job, JobState
 from raftd.server.jobs.model.session import NO_NODE, ClientSession, Wait
 from raftd.server.jobs.policies import records, tube_expiry
+from raftd.server.jobs.sessions import tube_sets
 from raftd.server.jobs.state import Queue
 from raftd.server.jobs.tracking import attempts
 
@@ -136,11 +138,25 @@ def open_wait(
     return wait
 
 
+def open_wait_with_set(queue: Queue, session: ClientSession, subscribe: Subscribe) -> Wait | None:
+    """Create the wait of a subscription to many tubes. Return None as `open_wait` does."""
+    names = list(dict.fromkeys(subscribe.tubes))
+    watched = sum(len(wait.tube_set.tubes) for wait in session.waits.values() if wait.tube_set)
+    if watched + len(names) > MAX_SESSION_SET_TUBES:
+        return None
+    wait = Wait(session, session.last_id, [], subscribe.credit, True)
+    wait.tube_set = tube_sets.find_or_create(queue, names, subscribe.takes_turns)
+    add_wait(queue, wait)
+    return wait
+
+
 def add_wait(queue: Queue, wait: Wait) -> None:
     """Add `wait` to its session, and count its tubes as watched."""
     wait.session.waits[wait.request_id] = wait
     wait.session.watching += len(wait.tubes)
     queue.watch(wait.tubes)
+    if wait.tube_set is not None:
+        wait.tube_set.subscriptions += 1
 
 
 def close_wait(queue: Queue, wait: Wait) -> None:
@@ -153,6 +169,8 @@ def close_wait(queue: Queue, wait: Wait) -> None:
         queue.timers.remove((wait.until_ms, Kind.CLIENT_WAIT, wait.id))
     session.watching -= len(wait.tubes)
     tube_expiry.stop_watching(queue, wait.tubes)
+    if wait.tube_set is not None:
+        tube_sets.leave(queue, wait.tube_set)
 
 
 def end_reserve(queue: Queue, wait: Wait, reply: r.Jobs | r.NotAuthorized) -> None:
@@ -169,11 +187,15 @@ def join_queues(wait: Wait) -> None:
     if not wait.session.is_silent:
         for tube in wait.tubes:
             tube.waiters[wait] = None
+        if wait.tube_set is not None:
+            wait.tube_set.waiters[wait] = None
 
 
 def remove_from_waiters(wait: Wait) -> None:
     for tube in wait.tubes:
         tube.waiters.pop(wait, None)
+    if wait.tube_set is not None:
+        wait.tube_set.waiters.pop(wait, None)
 
 
 def suspend(queue: Queue, session: ClientSession) -> None:

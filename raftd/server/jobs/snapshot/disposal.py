@@ -32,12 +32,17 @@ def clear_in_steps(queue: Queue) -> Iterator[None]:
     for tubes in _pop_in_steps(queue.tubes):
         for tube in tubes:
             tube.waiters.clear()
+            tube.sets = ()
             retries = (tube.retries.ready, tube.retries.line) if tube.retries else ()
             yield from tube.ungrouped.clear_in_steps()
             for jobs in (tube.delayed, tube.buried, *retries):
                 yield from jobs.clear_in_steps()
             if tube.groups is not None:
                 yield from _clear_groups(tube.groups)
+        yield
+    queue.clients.unsettled_sets.clear()
+    while queue.clients.tube_sets:
+        queue.clients.tube_sets.popitem()[1].waiters.clear()
         yield
     queue.clients.by_token.clear()
     queue.clients.detaching.clear()

@@ -207,6 +207,34 @@ class WaitPiece(Piece, frozen=True, tag=19):
     unconfirmed: list[tuple[int, int, int]]
     reports_start: Annotated[bool, Since(8)] = False
     takes_turns: Annotated[bool, Since(11)] = False
+    tube_set: Annotated[int, Since(13)] = 0
+
+
+class TubeSetPiece(Piece, frozen=True, tag=130):
+    """A tube set, with (tube, rank) for its tubes. Further pieces continue its rows."""
+
+    since = 13
+
+    number: int
+    takes_turns: bool
+    rows: list[tuple[str, tuple[int, ...]]]
+
+
+class SetWaitersPiece(Piece, frozen=True, tag=131):
+    """The waiters of a tube set, in order: (client session, request)."""
+
+    since = 13
+
+    number: int
+    ids: list[tuple[int, int]]
+
+
+class UnsettledSetsPiece(Piece, frozen=True, tag=132):
+    """The tube sets that a later entry must remove or serve, in order."""
+
+    since = 13
+
+    numbers: list[int]
 
 
 class UnfinishedPiece(Piece, frozen=True, tag=32):
@@ -242,7 +270,7 @@ class RepliesPiece(Piece, frozen=True, tag=20):
 class WaitingPiece(Piece, frozen=True, tag=21):
     """Like `WaitersPiece`, for a tube whose waiters include client sessions. Since feature level 3.
 
-    Each id is (node, session, incarnation) or (0, client session, request).
+    Each id is (node, session, incarnation), (0, client session, request) or (0, 0, tube set).
     """
 
     tube: str

@@ -37,12 +37,13 @@ from raftd.server.jobs.model.session import (
     ClientSession,
     ConnectionSession,
     GatewayState,
+    TubeSet,
     UnreachableGateway,
     Wait,
 )
-from raftd.server.jobs.model.tube import Tube
+from raftd.server.jobs.model.tube import Tube, Waiter
 from raftd.server.jobs.policies import records
-from raftd.server.jobs.sessions import waits
+from raftd.server.jobs.sessions import tube_sets, waits
 from raftd.server.jobs.snapshot import format as p
 from raftd.server.jobs.workflows import groups, parents_and_replacements, turns
 from raftd.server.jobs.workflows.tables import Parent
@@ -436,7 +437,18 @@ class Loader:
             case (
                 p.WaitersPiece(tube, ids) | p.AllWaitersPiece(tube, ids) | p.WaitingPiece(tube, ids)
             ):
-                machine.tubes[tube].waiters.update((self._find_waiter(*id), None) for id in ids)
+                for id in ids:
+                    waiter = self._find_waiter(*id)
+                    machine.tubes[tube].waiters[waiter] = None
+                    if isinstance(waiter, TubeSet):
+                        del waiter.changed[machine.tubes[tube]]
+            case p.TubeSetPiece():
+                self._load_tube_set(piece)
+            case p.SetWaitersPiece():
+                waiting = (clients.sessions[number].waits[id] for number, id in piece.ids)
+                clients.tube_sets[piece.number].waiters.update(dict.fromkeys(waiting))
+            case p.UnsettledSetsPiece(numbers):
+                clients.unsettled_sets.update((each, clients.tube_sets[each]) for each in numbers)
             case p.LoginsPiece():
                 for (node, number), login, owner in piece.rows:
                     if node == NO_NODE:
@@ -477,13 +489,22 @@ class Loader:
             raise KeyError("record has no preceding client session record")
         return self._session
 
-    def _find_waiter(self, node: int, number: int, suffix: int = 0) -> ConnectionSession | Wait:
-        """Look up a waiter. `suffix` is a client's request id or a gateway's incarnation."""
+    def _find_waiter(self, node: int, number: int, suffix: int = 0) -> Waiter:
+        """Look up a waiter. `suffix` is a request id, a tube set or a gateway's incarnation."""
         machine = self._machine
+        if (node, number) == (NO_NODE, 0):
+            return machine.clients.tube_sets[suffix]
         if node == NO_NODE:
             return machine.clients.sessions[number].waits[suffix]
         closed = machine.closed.get((node, number, suffix))
         return closed or machine.gateways[node].sessions[number]
+
+    def _load_tube_set(self, piece: p.TubeSetPiece) -> None:
+        machine, new = self._machine, TubeSet(piece.number, piece.takes_turns)
+        tube_set = machine.clients.tube_sets.setdefault(piece.number, new)
+        tube_sets.add_tubes(machine, tube_set, [machine.tubes[name] for name, _ in piece.rows])
+        for name, rank in piece.rows:
+            tube_set.set_rank(machine.tubes[name], rank)
 
     def _load_client(self, piece: p.ClientPiece) -> None:
         machine = self._machine
@@ -507,6 +528,8 @@ class Loader:
         wait.is_suspended, wait.until_ms = piece.is_suspended, piece.until_ms
         wait.pushed, wait.reports_start = piece.pushed, piece.reports_start
         wait.takes_turns = piece.takes_turns
+        if piece.tube_set:
+            wait.tube_set = self._machine.clients.tube_sets[piece.tube_set]
         wait.unconfirmed.extend(piece.unconfirmed)
         wait.unconfirmed_bytes = sum(size for _, _, size in piece.unconfirmed)
         waits.add_wait(self._machine, wait)

@@ -17,7 +17,7 @@ from raftd.protocol.schema.levels import downgrade
 from raftd.server.jobs.containers.job_records import JobRecords
 from raftd.server.jobs.containers.timers import Kind
 from raftd.server.jobs.model.job import JobState, ResultRecord, StoredBody
-from raftd.server.jobs.model.session import AnySession, ConnectionSession, Wait
+from raftd.server.jobs.model.session import AnySession, ConnectionSession
 from raftd.server.jobs.model.tube import Tube
 from raftd.server.jobs.snapshot import format as p
 from raftd.server.jobs.state import Clients, Policies, Queue
@@ -101,6 +101,7 @@ def _dump(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Pi
             session.key, session.used.name, list(session.watched), *waits, session.name
         )
         yield from _dump_reserved(session, max_items)
+    yield from _dump_tube_sets(queue.clients, max_named_items)
     yield from _dump_clients(queue.clients, max_items)
     for closing in queue.closing:
         yield from _dump_closing(queue, closing)
@@ -349,6 +350,14 @@ def _dump_reserved(session: AnySession, max_items: int) -> Iterator[p.Piece]:
         yield p.ReservationsPiece([(id, token) for token, id in reserved])
 
 
+def _dump_tube_sets(clients: Clients, max_items: int) -> Iterator[p.Piece]:
+    for number, tube_set in clients.tube_sets.items():
+        rows = ((tube.name, tube_set.ranks.get(tube, ())) for tube in tube_set.tubes)
+        for batch in _batches(rows, max_items):
+            yield p.TubeSetPiece(number, tube_set.takes_turns, batch)
+    yield from map(p.UnsettledSetsPiece, _batches(clients.unsettled_sets, max_items))
+
+
 def _dump_clients(clients: Clients, max_items: int) -> Iterator[p.Piece]:
     if clients.last_number:
         yield p.ClientsPiece(clients.last_number, list(clients.detaching))
@@ -370,6 +379,7 @@ def _dump_clients(clients: Clients, max_items: int) -> Iterator[p.Piece]:
                 list(wait.unconfirmed),
                 wait.reports_start,
                 wait.takes_turns,
+                wait.tube_set.number if wait.tube_set else 0,
             )
             if wait.concurrency:
                 recent_timeouts = session.recent_timeouts.get(wait.request_id, 0)
@@ -386,6 +396,9 @@ def _dump_clients(clients: Clients, max_items: int) -> Iterator[p.Piece]:
         if session.late_replies:
             yield p.RepliesPiece([], sorted(session.late_replies.items()))
         yield from _dump_reserved(session, max_items)
+    for number, tube_set in clients.tube_sets.items():
+        for ids in _batches((wait.id[1:] for wait in tube_set.waiters), max_items):
+            yield p.SetWaitersPiece(number, ids)
     yield from map(p.PrefetchedPiece, _batches(sorted(clients.prefetched), max_items))
 
 
@@ -416,7 +429,7 @@ def _dump_closing(queue: Queue, session: AnySession) -> Iterator[p.Piece]:
 
 def _dump_waiters(tube: Tube, max_items: int) -> Iterator[p.Piece]:
     """Yield the waiters in the oldest format that can represent them."""
-    has_clients = any(isinstance(waiter, Wait) for waiter in tube.waiters)
+    has_clients = any(not isinstance(waiter, ConnectionSession) for waiter in tube.waiters)
     has_closed = any(
         isinstance(waiter, ConnectionSession) and waiter.is_closed for waiter in tube.waiters
     )

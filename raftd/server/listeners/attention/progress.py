@@ -209,7 +209,7 @@ class TubeProgress:
 
     def _lacks_workers(self) -> bool:
         tube = self._tube
-        if tube.waiters or tube.reserved or tube.is_limited or self._pause_left_s:
+        if tube.waiting or tube.reserved or tube.is_limited or self._pause_left_s:
             return False
         active_ms = max(self._observations.find_reserved_ms(tube.name), self._finished_ms)
         if active_ms and self._since_s(active_ms) < MIN_IDLE_S:
@@ -248,7 +248,7 @@ class TubeProgress:
             return "All attempts fail.", None
         if oldest is not None and oldest.pri > (tube.ready.min() or (0, 0))[0]:
             return "More urgent jobs are served first.", None
-        if tube.waiters:
+        if tube.waiting:
             return "", None
         if tube.reserved:
             done = format_count(minute.completed, "job")
@@ -261,7 +261,7 @@ class TubeProgress:
         Any reservation can empty the bucket, so that proves it only for a slow rate.
         """
         tube, per_s = self._tube, self._policy.rate_per_s
-        if tube.waiters or (tube.limited_until_ms and per_s * 60 < MIN_MEASURED_RATE):
+        if tube.waiting or (tube.limited_until_ms and per_s * 60 < MIN_MEASURED_RATE):
             return True
         return self._reaches_rate(minute)
 

@@ -351,7 +351,7 @@ class TubeExamination:
 
     def _describe_brake(self) -> str:
         tube = self._tube
-        is_served = tube.waiters or tube.reserved or tube.pause_until_ms > self._now_ms
+        is_served = tube.waiting or tube.reserved or tube.pause_until_ms > self._now_ms
         return self._progress.find_reason()[0] if is_served else ""
 
     def _check_deaths(self, names_error: bool) -> Symptom | None:

@@ -108,8 +108,9 @@ class _Reader:
 
     def _find_awaited_tubes(self, session: _Session) -> list[str]:
         if isinstance(session, ClientSession):
-            self.scanned += session.watching
-            return [tube.name for wait in session.waits.values() for tube in wait.tubes]
+            names = [tube.name for wait in session.waits.values() for tube in wait.all_tubes]
+            self.scanned += len(names)
+            return names
         if not session.waiting:
             return []
         self.scanned += len(session.watched)

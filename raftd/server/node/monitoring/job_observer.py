@@ -333,7 +333,7 @@ class JobObserver(MeasurementListener):
         if node == NO_NODE and (session := self._machine.clients.sessions.get(number)):
             for wait in session.waits.values():
                 limit, unfinished = wait.concurrency, wait.unfinished
-                if 0 < limit <= len(unfinished) and job.tube in wait.tubes:
+                if 0 < limit <= len(unfinished) and job.tube in wait.all_tubes:
                     lines.append((unfinished, list(islice(unfinished, limit - 1, limit + count))))
         return lines
 
@@ -341,7 +341,7 @@ class JobObserver(MeasurementListener):
         """Return whether other jobs use all the concurrency of a subscription of its client."""
         session = self._machine.clients.sessions.get(job.activity.holder[1])
         for wait in session.waits.values() if session is not None else ():
-            if 0 < wait.concurrency <= len(wait.unfinished) and job.tube in wait.tubes:
+            if 0 < wait.concurrency <= len(wait.unfinished) and job.tube in wait.all_tubes:
                 return True
         return False
 

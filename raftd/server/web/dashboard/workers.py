@@ -45,7 +45,7 @@ def list_workers(
     clients, gateways = machine.clients.sessions, machine.gateways
     jobs: dict[AnySession, list[int]] = {
         waiter.session if isinstance(waiter, Wait) else cast(AnySession, waiter): []
-        for waiter in tube.waiters
+        for waiter in tube.list_waiting()
     }
     since_ms = machine.now_ms - WORKER_ACTIVE_MS
     for node, number in events.find_workers(tube.name, since_ms, MAX_WORKERS_SCANNED):

@@ -99,7 +99,7 @@ TUBE_VALUES: dict[str, Callable[[Tube], float]] = {
     "delayed": lambda tube: len(tube.delayed),
     "buried": lambda tube: len(tube.buried),
     "dead": lambda tube: tube.dead,
-    "waiting": lambda tube: len(tube.waiters),
+    "waiting": lambda tube: tube.waiting,
     "bytes": lambda tube: tube.bytes,
 }
 #: The values by which tubes are sorted that come from their recent figures, or None without data.
@@ -224,8 +224,8 @@ class TubeTable:
             tube.total_jobs,
             tube.cmd_delete,
             tube.using,
-            tube.watching,
-            len(tube.waiters),
+            tube.watchers,
+            tube.waiting,
             pause_left_ms / 1000,
             pause_left_ms > MIN_ENDLESS_PAUSE_MS,
             tube.bytes,

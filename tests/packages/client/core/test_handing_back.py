@@ -89,39 +89,3 @@ def test_new_prefetch_count_is_sent_only_if_it_adds_credit():
     for prefetch in (1, 2, 5):
         peer.core.set_prefetch(peer.subscription, prefetch, peer.now_s)
     assert peer.operations() == [o.Flow(peer.subscription.id, 0, 3, 1)]
-
-
-def test_change_of_tubes_keeps_the_jobs_in_transit():
-    peer = Subscriber()
-    former = peer.subscription.id
-    peer.core.change_tubes(peer.subscription, ["u"], 2, peer.now_s)
-    _, stop = peer.sent()
-    peer.reply(former, r.Pushed(1, job(1)))
-    peer.reply(stop.id, r.Jobs([job(1)]))
-    assert peer.operations() == [o.Subscribe(["u"], 1, 1, reports_start=True)]
-    peer.reply(peer.subscription.id, r.Pushed(1, job(2)))
-    assert peer.core.has_earlier_jobs(peer.subscription)
-    first = peer.take()
-    peer.core.finish(first, o.Delete([first.key]), peer.now_s, 10, peer.results.append)
-    assert peer.operations() == [o.Delete([(1, 1)]), o.Flow(peer.subscription.id, 1, 1, 1)]
-    assert (peer.take().job.id, peer.core.has_earlier_jobs(peer.subscription)) == (2, False)
-
-
-def test_new_session_completes_a_change_of_tubes_once():
-    peer = Subscriber()
-    peer.core.change_tubes(peer.subscription, ["u"], 2, peer.now_s)
-    peer.core.lost(peer.now_s, "closed")
-    sent = [request.what for request in peer.attach(session=2)]
-    subscribes = [each for each in sent if isinstance(each, o.Subscribe)]
-    assert subscribes == [o.Subscribe(["u"], 2, 1, reports_start=True)]
-    assert not peer.subscription.is_changing
-
-
-def test_subscription_that_ends_during_a_change_of_tubes_does_not_return():
-    peer = Subscriber()
-    peer.core.change_tubes(peer.subscription, ["u"], 2, peer.now_s)
-    _, stop = peer.sent()
-    peer.core.unsubscribe(peer.subscription, peer.now_s)
-    peer.sent()
-    peer.reply(stop.id, r.Jobs([job(1)]))
-    assert peer.operations() == [o.Release([(1, 1)], is_unfinished=True)]

@@ -465,7 +465,7 @@ class ConvergenceCheck:
             unfinished["gateways that count as unreachable"] = list(machine.unreachable)
             unfinished["client sessions"] = machine.clients.detaching or machine.clients.sessions
             unfinished["closed sessions, or tubes with jobs for waiting sessions"] = (
-                machine.closing or machine.undispatched
+                machine.closing or machine.undispatched or machine.clients.tube_sets
             )
             unfinished["low disk space"] = machine.is_disk_space_low and not any(
                 other.node.raft.is_low_on_memory for other in self._alive.values()
