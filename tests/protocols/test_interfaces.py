@@ -79,6 +79,7 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
     o.Delete: {
         "jobs": ("delete:token", "delete:token"),
         "result": ("delete:result", "delete:result"),
+        "results": (Absent("only workers combine their deletes"),) * 2,
         "reports": _BROKERS,
         "read_signals": (_TASKS, _TASKS),
         "unsent": _WORKERS_ONLY,

@@ -342,8 +342,8 @@ export class Attempt implements JobContext, RunnerHost {
     const { needsCleanup, checkpoints } = this.reservation;
     if (this.#successors.length && !needsCleanup) return this.#deleteAndPut(result);
     const read = this.#runner?.readSignals ?? (checkpoints ? new Map() : undefined);
-    if (result || read) return this.#report(protocol.remove([this.reservation], result, read));
-    return this.#commit((done) => this.host.subscription.delete(this.reservation, done));
+    if (read) return this.#report(protocol.remove([this.reservation], result, read));
+    return this.#commit((done) => this.host.subscription.delete(this.reservation, done, result));
   }
 
   #resultDropped(cause: unknown): void {

@@ -65,6 +65,25 @@ test("prefetched jobs run in order, and are deleted together", async (t) => {
   assert.ok(proxy.operations.some(([tag, , , credit]) => tag === 4 && credit > 4));
 });
 
+test("jobs that end together share a delete, and each keeps its own result", async (t) => {
+  const proxy = await startProxy(t, cluster);
+  const ids = await proxy.client.putMany("results", payloads(20));
+  const toResult = (number) => (number === 7 ? ["x".repeat(5000)] : number);
+  const { promise, resolve } = Promise.withResolvers();
+  const handle = async ({ json }) => {
+    if (json === 19) resolve();
+    await promise;
+    return toResult(json);
+  };
+  proxy.client.work("results", handle, { concurrency: 20 });
+  const ends = await Promise.all(ids.map((id) => proxy.client.wait(id)));
+  assert.deepEqual(
+    ends.map(({ json }) => json),
+    numbers(20).map(toResult),
+  );
+  assert.equal(count(proxy, DELETE), 2);
+});
+
 test("a tube with max_attempts=1 is not prefetched", async (t) => {
   const proxy = await startProxy(t, cluster);
   await cluster.setPolicy("once", { max_attempts: 1 });

@@ -438,7 +438,7 @@ test("a worker can have 500 tubes", async (t) => {
   const tubes = Array.from({ length: 500 }, (_, n) => `wide-${n}`);
   queue.work(tubes, (job) => job.tube);
   const id = await queue.put("wide-499", { json: 1 });
-  assert.equal((await queue.wait(id, { timeoutMs: WAIT_MS })).json, "wide-499");
+  assert.equal((await queue.wait(id, { timeoutMs: WAIT_MS })).text, "wide-499");
 });
 
 test("a worker is ready when it waits for jobs, or has stopped", async (t) => {

@@ -481,7 +481,7 @@ class ReservedJobs(Requests):
         if not (
             is_background
             and isinstance(operation, operations.Delete)
-            and self._deletes.add(operation, reply_received)
+            and self._deletes.add(operation, reply_received, self.cluster_level)
         ):
             self.submit(operation, now_s, deadline_s, reply_received, restart_s=restart_s)
         if is_first:  # operations are applied in order, so the credit need not wait for the reply

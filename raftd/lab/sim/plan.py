@@ -152,8 +152,8 @@ class SimOptions(msgspec.Struct, frozen=True):
     alters_state: bool = False
     #: Whether session clients request silence limits, and stall.
     has_stalls: bool = False
-    #: Whether most subscriptions have a tube set.
-    has_tube_sets: bool = False
+    #: Whether session clients subscribe with tube sets, and delete several jobs with results.
+    has_large_workers: bool = False
     max_job_bytes: int = MAX_JOB_BYTES
     #: The only fault of a run that consists of the last phase (`lasting/`).
     lasting_fault: LastingFault | None = None
@@ -395,7 +395,7 @@ def draw(seed: int) -> SimOptions:
         age=age,
         alters_state=seed % 3 == 0,
         has_stalls=Random(f"stalls {seed}").random() < 0.4,
-        has_tube_sets=seed % 5 == 4,
+        has_large_workers=seed >= 1_000 and seed % 5 == 4,
         ends_with_lasting_fault=seed % 4 == 2,
     )
     if options.sessions and seed % 4 == 1:

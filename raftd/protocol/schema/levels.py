@@ -60,6 +60,9 @@ SILENCE_LEVEL = 11
 #: From this level on, the cluster stores what a task has declared.
 DECLARATIONS_LEVEL = 13
 
+#: From this level on, a delete can have a result for each job.
+RESULTS_LEVEL = 13
+
 
 class Since(NamedTuple):
     """The feature level that introduced a field. The field's default must disable the feature.

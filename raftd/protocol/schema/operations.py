@@ -283,6 +283,8 @@ class Delete(_Operation, frozen=True, tag=6):
 
     `reports` are by job id. If there are several, none can have an error or a traceback. With
     `read_signals`, the record of a job lists the signals that it has not read.
+
+    Instead of `result` or `unsent`, the delete can have `results`: one for each job, none empty.
     """
 
     jobs: list[JobAndToken]
@@ -290,6 +292,7 @@ class Delete(_Operation, frozen=True, tag=6):
     reports: Annotated[dict[int, AttemptReport] | None, Since(9, is_optional=True)] = None
     unsent: Annotated[UnsentResult, Since(13, is_optional=True)] = ""
     read_signals: Annotated[ReadSignals | None, Since(13, is_optional=True)] = None
+    results: Annotated[tuple[bytes, ...], Since(13)] = ()
 
 
 class ReportAttempt(_Operation, frozen=True, tag=29):

@@ -35,6 +35,7 @@ from raftd.common.limits import (
     MAX_LINK_KEYS,
     MAX_OTHER_WAITS,
     MAX_PROGRESS_LENGTH,
+    MAX_PUT_BYTES,
     MAX_READ_SIGNALS_BYTES,
     MAX_REPLAY_JOBS,
     MAX_SCHEDULE_NAME_LENGTH,
@@ -49,6 +50,7 @@ from raftd.common.limits import (
     MAX_UNIQUE_KEY_LENGTH,
     MAX_USER_NAME_LENGTH,
     SALT_BYTES,
+    SMALL_RESULT_BYTES,
     UNTRUSTED_TEXT_CHARACTERS,
 )
 from raftd.protocol.schema import checkpoint_names, operations, users
@@ -114,6 +116,8 @@ def find_problem(value: operations.Operation | _Part) -> str:
         return "max_delay: requires replace"
     if type(value) is operations.Unique and value.is_lasting and _frees_key_early(value):
         return "until: forgotten cannot be combined with replace or unique_for"
+    if type(value) is operations.Delete:
+        return _check_results(value) if value.results else ""
     if type(value) is operations.Erase:
         return _check_erase(value)
     if type(value) is operations.Signal:
@@ -134,6 +138,18 @@ def describe_missing_retention(tube: str) -> str:
 
 def _frees_key_early(unique: operations.Unique) -> bool:
     return unique.until_reserved or unique.replaces or unique.for_ms > 0
+
+
+def _check_results(delete: operations.Delete) -> str:
+    sizes = list(map(len, delete.results))
+    if len(sizes) != len(delete.jobs) or delete.result or delete.unsent:
+        return "results: must have one item for each job, and exclude result and unsent"
+    if not min(sizes) or max(sizes) > SMALL_RESULT_BYTES or sum(sizes) > MAX_PUT_BYTES:
+        return (
+            f"results: each must be 1 to {SMALL_RESULT_BYTES:,} bytes, with a total of at most "
+            f"{MAX_PUT_BYTES:,}"
+        )
+    return ""
 
 
 def _check_erase(erase: operations.Erase) -> str:
@@ -260,9 +276,9 @@ def _find_checks(
 
     def find_check(name: str) -> _Check | None:
         # The decoder validates booleans and literals. Bodies and results have configurable limits,
-        # and that of traits depends on the body.
+        # and those of traits and of a list of results depend on other fields.
         is_decoded = hints[name] in (bool, bool | None) or get_origin(hints[name]) is Literal
-        if is_decoded or name in ("body", "result", "traits"):
+        if is_decoded or name in ("body", "result", "results", "traits"):
             return None
         return _SPECIAL_CHECKS.get((kind, name)) or _CHECKS[name]
 

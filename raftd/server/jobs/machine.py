@@ -29,7 +29,6 @@ from raftd.server.jobs.handlers import (
     idle_periods,
     operation_table,
     parent_closing,
-    pipelined_deletes,
     request_deduplication,
     schedules,
     time_to_run,
@@ -166,7 +165,7 @@ class StateMachine(Queue):
         gateway.seq = batch.seq
         command_count, table, replies = 0, operation_table.TRANSITIONS, self.replies
         commands: Iterable[c.Command] = batch.commands
-        if len(batch.commands) >= pipelined_deletes.MIN_DELETES:
+        if len(batch.commands) >= bulk_puts.MIN_BULK_JOBS:
             commands = chain.from_iterable(self._apply_in_bulk(gateway, batch.commands))
         for command in commands:
             row = table.get(type(command))
@@ -211,8 +210,6 @@ class StateMachine(Queue):
             part: list[Any] = list(similar)
             if kind is c.Put and len(part) >= bulk_puts.MIN_BULK_JOBS:
                 yield bulk_puts.apply_bulk_puts(self, gateway, part)
-            elif kind is c.SessionRequest and pipelined_deletes.may_have_deletes(part):
-                yield pipelined_deletes.apply_pipelined_deletes(self, gateway, part)
             else:
                 yield part
 

@@ -22,6 +22,8 @@ const WORKFLOWS_LEVEL = 13;
 const ERASURE_LEVEL = 13;
 /** From this level on, a subscription can have more than 100 tubes. */
 const MANY_TUBES_LEVEL = 13;
+/** From this level on, a delete can have a result for each job. */
+const RESULT_LIST_LEVEL = 13;
 export const MAX_CREDIT = 1000;
 export const MAX_JOBS_PER_PUT = 1000;
 export const MAX_JOBS_PER_OPERATION = 400;
@@ -30,6 +32,8 @@ export const EMPTY = Buffer.alloc(0);
 
 const MAX_KICKED_JOBS = 4096;
 const MAX_READ_SIGNALS_BYTES = 512 << 10;
+/** With results of this size, the longest delete stays below its limit of 1 MiB. */
+const MAX_LISTED_RESULT_BYTES = 2048;
 const MAGIC = Buffer.from("raftd-client\x01");
 
 // biome-ignore lint/suspicious/noExplicitAny: the position of a field determines its type
@@ -419,6 +423,16 @@ export function remove(
   const [body, unsent] = typeof result === "string" ? [EMPTY, result] : [result, ""];
   const counts = fitReadSignals(read);
   return unsent || counts ? change(6, jobs, body, null, unsent, counts) : change(6, jobs, body);
+}
+
+/** Return whether `removeWithResults` can send a result to a cluster of this level. */
+export function canList(result: Result, clusterLevel: number): result is Buffer {
+  if (clusterLevel < RESULT_LIST_LEVEL || typeof result === "string") return false;
+  return result.length > 0 && result.length <= MAX_LISTED_RESULT_BYTES;
+}
+
+export function removeWithResults(jobs: readonly Delivery[], results: readonly Buffer[]): Change {
+  return { ...change(6, jobs, EMPTY, null, "", null, results), level: RESULT_LIST_LEVEL };
 }
 
 /** With `stopMs`, a job stays reserved for that time after its limit, or until it is failed. */

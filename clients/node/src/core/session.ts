@@ -165,6 +165,11 @@ export class Session {
     return this.#hello?.level ?? protocol.MIN_LEVEL;
   }
 
+  /** The feature level of the cluster when the session was last attached. */
+  get clusterLevel(): number {
+    return this.#hello?.clusterLevel ?? protocol.MIN_LEVEL;
+  }
+
   get isAttached(): boolean {
     return this.link.current !== undefined;
   }

@@ -90,7 +90,7 @@ export class Subscription implements SessionListener {
   #waiting: Reservation[] = [];
   /** The jobs whose handlers occupy a slot, even if their reservations have ended. */
   readonly #running = new Set<Reservation>();
-  readonly #deletes = new Map<Reservation, OutcomeCallback>();
+  readonly #deletes = new Map<Reservation, { result: Buffer; done: OutcomeCallback }>();
   #deleteCount = 0;
 
   #stream: Stream | undefined;
@@ -157,9 +157,13 @@ export class Subscription implements SessionListener {
     });
   }
 
-  /** Delete a job without a result, together with the others that end at about the same time. */
-  delete(job: Reservation, done: OutcomeCallback): void {
-    this.#deletes.set(job, done);
+  /** Delete a job, together with the others that end at about the same time if its result fits. */
+  delete(job: Reservation, done: OutcomeCallback, result?: protocol.Result): void {
+    if (result && !protocol.canList(result, this.session.clusterLevel)) {
+      this.report(job, protocol.remove([job], result), done);
+      return;
+    }
+    this.#deletes.set(job, { result: result ?? protocol.EMPTY, done });
     this.#deleteCount++;
     this.session.wake();
   }
@@ -391,12 +395,16 @@ export class Subscription implements SessionListener {
   }
 
   #sendDeletes(): void {
-    const callbacks = new Map(this.#deletes);
+    const deletes = new Map(this.#deletes);
     this.#deletes.clear();
-    this.#change(protocol.remove, [...callbacks.keys()], (job, result) => {
-      this.forget(job);
-      callbacks.get(job)?.(result);
-    });
+    const toResult = (job: Reservation) => deletes.get(job)?.result ?? protocol.EMPTY;
+    const remove = (jobs: Reservation[]) => protocol.removeWithResults(jobs, jobs.map(toResult));
+    for (const [haveResults, all] of Map.groupBy(deletes.keys(), (job) => !!toResult(job).length)) {
+      this.#change(haveResults ? remove : protocol.remove, all, (job, outcome) => {
+        this.forget(job);
+        deletes.get(job)?.done(outcome);
+      });
+    }
   }
 
   #sendProgress(job: Reservation): void {

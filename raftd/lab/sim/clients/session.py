@@ -233,6 +233,10 @@ class SimSession:
             case "subscribe" if self._subscription is not None and y % 4 == 0:
                 self.core.unsubscribe(self._subscription, self._now_s)
                 self._subscription = None
+            case "finish" if (
+                len(reserved) > 1 and self._world.options.has_large_workers and z % 5 == 0
+            ):
+                self._delete_with_results(reserved)
             case "finish" if reserved:
                 self._finish(reserved[x % len(reserved)], y, z)
             case "start" if self._subscription is not None:
@@ -353,7 +357,7 @@ class SimSession:
     def _widen(self, tubes: list[str], number: int) -> list[str]:
         """Return a list that may need a tube set. Repeated names spare the model 100 tubes."""
         many = (tubes + [f"tube{each}" for each in range(self._tubes)]) * MAX_TUBES_PER_REQUEST
-        is_wanted = self._world.options.has_tube_sets and number % 5
+        is_wanted = self._world.options.has_large_workers and number % 5
         return many if is_wanted and self._is_supported(operations.Subscribe(many, 1)) else tubes
 
     def _prefetch(self, tube: str, y: int, z: int) -> None:
@@ -496,6 +500,14 @@ class SimSession:
         )
         choices = tuple(filter(self._is_supported, choices))
         self._end_attempt(reserved, choices[y % len(choices)])
+
+    def _delete_with_results(self, reserved: list[Reservation]) -> None:
+        """Delete jobs as a busy worker does. The core batches only after 1,000 deletes."""
+        keys = [reservation.key for reservation in reserved]
+        delete = operations.Delete(keys, results=tuple(b"result %d" % id for id, _ in keys))
+        if self._is_supported(delete):
+            self._used_tokens.update(token for _, token in keys)
+            self._request(delete)
 
     def _end_attempt(self, reserved: Reservation, operation: operations.JobsOperation) -> None:
         self._used_tokens.add(reserved.job.token)

@@ -726,7 +726,9 @@ def _for_each_job(tag: int, change: Any) -> Any:
 
     def apply(model: Model, session: Session, id: int, jobs: list[Any], *args: Any) -> list[Any]:
         key, jobs = session["key"], [[job] if isinstance(job, int) else job for job in jobs]
-        args = args[:1] + args[2:] if tag == DELETE else args  # reports do not affect the state
+        results = args[4] if tag == DELETE and len(args) > 4 else []
+        args = args[:1] + args[2:4] if tag == DELETE else args  # reports do not affect the state
+        options = [(result, *args[1:]) for result in results] or [args] * len(jobs)
         if tag == DELETE and (refusal := puts.admit_results(model, key, jobs, *args[:1])):
             return refusal
         named = {job[0]: model.jobs[job[0]] for job in jobs if job[0] in model.jobs}
@@ -738,8 +740,8 @@ def _for_each_job(tag: int, change: Any) -> Any:
         }
         unmarked = {id for id, job in named.items() if not job["cleanup"]}
         replies = [
-            rights.check_job(model, key, tag, *job) or change(model, key, *job, *args)
-            for job in jobs
+            rights.check_job(model, key, tag, *job) or change(model, key, *job, *own)
+            for job, own in zip(jobs, options, strict=True)
         ]
         unchanged = [
             job[0]

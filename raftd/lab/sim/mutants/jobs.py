@@ -16,7 +16,7 @@ from raftd.server.jobs import machine, placement, reservations
 from raftd.server.jobs.auth import permissions
 from raftd.server.jobs.containers.idempotency_keys import IdempotencyKeys
 from raftd.server.jobs.containers.sorted_pages import SortedPages
-from raftd.server.jobs.handlers import bulk_puts, operation_table
+from raftd.server.jobs.handlers import bulk_puts, job_operations, operation_table
 from raftd.server.jobs.machine import StateMachine
 from raftd.server.jobs.model.job import JobState
 from raftd.server.jobs.model.session import ConnectionSession as JobSession
@@ -106,6 +106,19 @@ def _run_of_single_puts_costs_no_steps(original: Any) -> Any:
 )
 def _run_of_puts_mixes_the_tubes_of_sessions(original: Any) -> Any:
     return lambda session: original(session)[1:]
+
+
+@mutant(
+    "results of a run are exchanged",
+    job_operations,
+    "complete",
+    focus=Focus(SESSION_WORK, {"has_large_workers": True}),
+)
+def _results_of_a_run_are_exchanged(original: Any) -> Any:
+    def complete(queue: Queue, session: Any, jobs: Any, results: Any, *args: Any) -> None:
+        original(queue, session, jobs, results[::-1], *args)
+
+    return complete
 
 
 @mutant("job reserved for a closed session", reservations, "dispatch")

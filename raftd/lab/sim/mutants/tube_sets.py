@@ -10,7 +10,7 @@ from raftd.server.jobs.state import Queue
 
 _FOCUS = Focus(
     {"session put": 80, "session subscribe": 30, "session finish": 80, "session reserve": 10},
-    {"tubes": 3, "has_tube_sets": True},
+    {"tubes": 3, "has_large_workers": True},
 )
 
 

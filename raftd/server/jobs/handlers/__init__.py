@@ -5,6 +5,6 @@ unless the request has to wait for a job.
 
 Start with `operation_table.py`, which maps each request to its handler and permission.
 `request_deduplication.py` ensures that a client session's request is applied only once.
-`bulk_puts.py` and `pipelined_deletes.py` combine similar commands of a batch. The other modules
-have the handlers; read `puts.py`, `job_operations.py` and `time_to_run.py` first.
+`bulk_puts.py` combines similar puts of a batch. The other modules have the handlers; read
+`puts.py`, `job_operations.py` and `time_to_run.py` first.
 """

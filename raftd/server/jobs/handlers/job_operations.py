@@ -4,7 +4,7 @@ Each handler looks up its job with a permission check, and returns the refusal i
 the touch of a job, see `time_to_run.py`.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from raftd.common.limits import MAX_KICKED_JOBS
 from raftd.protocol.schema import operations as o
@@ -75,7 +75,7 @@ def complete_runs(queue: Queue, session: AnySession, delete: o.Delete, index: in
             break
         is_last = index + 1 == len(held)
         jobs = [job] if is_last else runs.find_completable(queue, session, job, held, index + 1)
-        results = [delete.result] * len(jobs)
+        results = delete.results[index : index + len(jobs)] or [delete.result] * len(jobs)
         complete(queue, session, jobs, results, delete.reports, delete.unsent, delete.read_signals)
         index += len(jobs)
     return index
@@ -85,7 +85,7 @@ def complete(
     queue: Queue,
     session: AnySession,
     jobs: list[Job],
-    results: list[bytes],
+    results: Sequence[bytes],
     reports: dict[int, o.AttemptReport] | None = None,
     unsent: o.UnsentResult = "",
     read: o.ReadSignals | None = None,
@@ -132,7 +132,7 @@ def _keep_results(
     queue: Queue,
     session: AnySession,
     jobs: list[Job],
-    results: list[bytes],
+    results: Sequence[bytes],
     owner: str,
     unsent: o.UnsentResult,
 ) -> DoneEnding:
@@ -153,7 +153,7 @@ def _keep_results(
 
 
 def _store_results(
-    queue: Queue, session: AnySession, jobs: list[Job], results: list[bytes], owner: str
+    queue: Queue, session: AnySession, jobs: list[Job], results: Sequence[bytes], owner: str
 ) -> None:
     """Store the results of a run until they expire, and keep them for parents."""
     tube, now_ms, has_parents = jobs[0].tube, queue.now_ms, queue.workflows.parent_ids.count

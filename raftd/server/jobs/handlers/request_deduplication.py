@@ -20,16 +20,8 @@ MAX_UNCONFIRMED_REPLIES = 1_024
 _GRANTS_CREDIT = frozenset({o.Subscribe, o.Flow})
 
 
-def apply_request(
-    queue: Queue,
-    gateway: GatewayState,
-    command: SessionRequest,
-    transition: operation_table.Transition | None = None,
-) -> None:
-    """Apply a request once, and send the reply. Ignore it if the connection is not attached.
-
-    `transition` defaults to that of the operation.
-    """
+def apply_request(queue: Queue, gateway: GatewayState, command: SessionRequest) -> None:
+    """Apply a request once, and send the reply. Ignore it if the connection is not attached."""
     session = gateway.attached.get(command.session)
     if session is None:
         return
@@ -57,7 +49,7 @@ def apply_request(
         return
     reply: r.OperationReply | None = refusal
     if refusal is None or type(operation) is o.End:
-        transition = transition or operation_table.TRANSITIONS[type(operation)][0]
+        transition = operation_table.TRANSITIONS[type(operation)][0]
         reply = transition(queue, session, operation)  # type: ignore[assignment]  # `cast` is slow
     if reply is None:
         return

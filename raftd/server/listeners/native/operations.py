@@ -191,7 +191,7 @@ def max_bytes(operation: operations.Operation) -> int:
     if type(operation) is operations.Put:
         return operations.total_body_bytes(operation.jobs) + sum(map(len, operation.traits))
     if type(operation) is operations.Delete:
-        return len(operation.result)
+        return sum(map(len, operation.results)) if operation.results else len(operation.result)
     if type(operation) is operations.Checkpoint and operation.child is not None:
         return count_put_bytes(operation.child)
     if isinstance(operation, _WITH_BODY):

@@ -96,7 +96,8 @@ def size_of(command: Command) -> int:
     if type(operation) is operations.Put:
         return _COMMAND_BYTES * (1 + len(operation.jobs)) + count_put_bytes(operation)
     if type(operation) is operations.Delete and not (operation.reports or operation.read_signals):
-        return _COMMAND_BYTES + _JOB_REFERENCE_BYTES * len(operation.jobs) + len(operation.result)
+        size = sum(map(len, operation.results)) if operation.results else len(operation.result)
+        return _COMMAND_BYTES + _JOB_REFERENCE_BYTES * len(operation.jobs) + size
     if type(operation) is PutMany:
         body_bytes = operations.total_body_bytes(operation.jobs)
         return _COMMAND_BYTES * (1 + len(operation.jobs)) + body_bytes

@@ -371,26 +371,40 @@ def test_reports_are_batched_unless_they_have_an_error(batching):
     assert sent == [{10: done, 11: done}, {12: failed}]
 
 
-def test_deletes_with_small_results_share_a_write(batching):
+@pytest.mark.parametrize("level", [12, 13])
+def test_deletes_with_small_results_share_an_operation(batching, level):
     def delete(id, result):
         reservation = batching.core._add_reservation(job(id), 0)
         operation = operations.Delete([reservation.key], result)
         batching.core.finish(reservation, operation, 0, inf, batching.results.append)
 
     delete_without_waiting(batching, 4)
+    batching.core.cluster_level = level
     first, *_ = batching.sent()
     delete(10, b"a"), delete(11, b""), delete(12, b"b")
-    assert batching.sent() == []
-    batching.reply(first.id, r.UnchangedJobs([]))
     sent = batching.sent()
-    assert [(each.what.jobs[0][0], each.what.result) for each in sent] == [
-        (10, b"a"),
-        (12, b"b"),
-        (11, b""),
-    ]
-    batching.reply(sent[1].id, r.UnchangedJobs([12]))
+    if level == 12:
+        assert [each.what.result for each in sent] == [b"a", b"", b"b"]
+        return
+    assert sent == []
+    batching.reply(first.id, r.UnchangedJobs([]))
+    with_results, other = batching.sent()
+    assert with_results.what == operations.Delete([(10, 10), (12, 12)], results=(b"a", b"b"))
+    assert other.what == operations.Delete([(11, 11)])
+    batching.reply(with_results.id, r.UnchangedJobs([12]))
     assert type(batching.results[-1]) is LostReservation
     assert not deletes.can_batch(operations.Delete([(13, 13)], bytes(5_000)))
+
+
+def test_batch_of_large_results_is_sent_before_it_exceeds_their_limit(batching):
+    delete_without_waiting(batching, 4)
+    batching.core.cluster_level = 13
+    batching.sent()
+    for id in range(10, 150):
+        reservation = batching.core._add_reservation(job(id), 0)
+        delete = operations.Delete([reservation.key], bytes(4_096))
+        batching.core.finish(reservation, delete, 0, inf, batching.results.append)
+    assert [len(each.what.results) for each in batching.sent()] == [64, 64]
 
 
 def test_batched_deletes_precede_the_end_of_the_session(batching):

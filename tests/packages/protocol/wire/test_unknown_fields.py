@@ -74,7 +74,7 @@ def test_a_request_with_an_unknown_condition_is_refused():
     assert isinstance(client.decode_request(encode(replay)), client.Unknown)
     count = [29, 5, selection]
     assert isinstance(client.decode_request(encode(count)), client.Unknown)
-    delete = [20, 5, 5, [], [6, [[7, 8]], b"", None, "", None, "new"]]
+    delete = [20, 5, 5, [], [6, [[7, 8]], b"", None, "", None, [], "new"]]
     assert client.decode_request(encode(delete)).what == Delete([(7, 8)])
 
 

@@ -14,8 +14,7 @@ from raftd.protocol.schema import replies as r
 from raftd.protocol.schema import users as u
 from raftd.protocol.schema.levels import FEATURE_LEVEL, required_level
 from raftd.protocol.schema.policy import Policy, PolicyChange
-from raftd.server.jobs.handlers import pipelined_deletes
-from raftd.server.jobs.handlers.request_deduplication import MAX_UNCONFIRMED_REPLIES
+from raftd.protocol.wire.validation import find_problem
 from raftd.server.jobs.machine import StateMachine
 from raftd.server.jobs.model.job import JobState
 from raftd.server.jobs.model.job_events import JobEventKind
@@ -47,16 +46,12 @@ class BusyHistory(RandomLog):
             return []
         if type(what) not in (o.Subscribe, o.Flow) and pick(False, False, False, True):
             return [c.Perform(pick(1, 2), what)] if machine.level >= 8 else []
-        operations = [what]
-        if type(what) is o.Delete and pick(False, True):  # a request for each job
-            results = pick([b""], [b"a", b"bb"], [b"", b"a", b"bb", b"ccc"])
-            operations = [o.Delete([job], pick(*results)) for job in what.jobs]
-        requests = []
-        for each in operations:
-            self._commands.first_id = id = max(self._commands.first_id, session.last_id) + 1
-            request = c.SessionRequest(number, id, max(0, id - pick(0, 5)), [], each)
-            requests += pick(*[[request]] * 20, [request, request], [*requests[:1], request])
-        return requests
+        if type(what) is o.Delete and machine.level >= 13 and pick(False, True):
+            results = tuple(pick(b"a", b"bb", b"ccc") for _ in what.jobs)
+            what = replace(what, result=b"", results=results)
+        self._commands.first_id = id = max(self._commands.first_id, session.last_id) + 1
+        request = c.SessionRequest(number, id, max(0, id - pick(0, 5)), [], what)
+        return pick(*[[request]] * 20, [request, request])
 
     def _choose_for_many(self, session):
         pick, tube = self._pick, self._pick(*self._tubes)
@@ -68,6 +63,8 @@ class BusyHistory(RandomLog):
             case "reserve":
                 return o.Reserve(tubes, pick(2, 9), 0, takes_turns=flag)
             case "subscribe" if len(session.waits) < 2:
+                if self._machine.level >= 13 and pick(False, True):
+                    tubes = tubes * 101  # with a tube set
                 return o.Subscribe(tubes, pick(2, 12), pick(0, 1, 3), pick(False, True), flag)
             case "flow" | "subscribe" if wait is not None:
                 return o.Flow(wait.request_id, wait.pushed - pick(0, 0, 1), pick(2, 12))
@@ -144,7 +141,6 @@ def without_runs():
     with (
         mock.patch.object(runs, "find_ready", lambda queue, job, max_jobs: [job]),
         mock.patch.object(runs, "find_completable", lambda queue, session, job, *_: [job]),
-        mock.patch.object(pipelined_deletes, "MIN_DELETES", 1_000),
     ):
         yield
 
@@ -208,18 +204,29 @@ def test_a_backlog_of_tasks_is_delivered_and_completed_in_runs():
     assert (longest[RESERVED], longest[DELETED]) == (100, 100)
 
 
-@pytest.mark.parametrize("room", [100, 4])
-def test_pipelined_deletes_store_their_own_results_unless_they_are_rejected(room):
+def test_each_job_of_a_delete_stores_its_own_result():
     queue = Recorded(mail=TASKS)
     queue.request(o.Put("mail", [JOB] * 9)), queue.take(count=9)
-    fillers = [o.Flow(0, 0)] * (MAX_UNCONFIRMED_REPLIES - room - 1)
-    deletes = [o.Delete([(id, id)], b"%d" % id) for id in range(1, 10)]
-    queue.do(
-        *[c.SessionRequest(11, id, 0, [], what) for id, what in enumerate(fillers + deletes, 3)]
-    )
-    results = [job.result for job in queue.machine.policies.finished.jobs.values()]
-    assert results == [delete.result for delete in deletes[:room]]
-    assert queue.compare()[DELETED] == (9 if room > 9 else 1)
+    held = [(id, 99 if id == 3 else id) for id in range(1, 10)]
+    reply = queue.request(o.Delete(held, results=tuple(b"%d" % id for id, _ in held)))
+    results = {id: job.result for id, job in queue.machine.policies.finished.jobs.items()}
+    assert reply == r.UnchangedJobs([3])
+    assert results == {id: b"%d" % id for id, _ in held if id != 3}
+    assert queue.compare()[DELETED] == 6
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"results": (b"a",) * 299},
+        {"results": (b"a",) * 300, "result": b"a"},
+        {"results": (b"a",) * 300, "unsent": "too-large"},
+        *({"results": (b"a",) * 299 + (bytes(size),)} for size in (0, 4_097)),
+        {"results": (bytes(4_096),) * 300},
+    ],
+)
+def test_invalid_results(fields):
+    assert find_problem(o.Delete([(1, 1)] * 300, **fields)).startswith("results: ")
 
 
 def test_a_run_ends_with_the_job_that_reaches_the_size_limit_of_deliveries():
