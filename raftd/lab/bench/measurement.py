@@ -97,7 +97,7 @@ def _prepare(server: Server, row: Row, options: LoadOptions) -> list[Spec]:
     for tube in tubes:
         server.prepare(tube)
     protocol, listeners = server.protocol, server.addresses
-    if row.work == "backlog":
+    if row.work in ("cycle", "backlog"):
         protocol, listeners = server.find_worker_listeners()
     leader, *followers = listeners
     choices = {"all": listeners, "leader": [leader], "followers": followers or [leader]}

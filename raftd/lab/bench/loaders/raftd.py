@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Sequence
+from itertools import batched
 
 from raftd.common.errors import LoadError
 from raftd.common.limits import MAX_JOBS_PER_OPERATION, SESSION_TOKEN_BYTES
@@ -23,8 +24,8 @@ MAX_BODY_BYTES = 4_096
 class RaftdConnection(LoadConnection):
     """A connection that puts jobs in batches, and receives jobs from a subscription.
 
-    Jobs that arrive together are deleted together, as by a busy Python client. The first call to
-    `reserve` sets the prefetch limit.
+    As in the Python client, jobs that arrive together are deleted together, and their credit is
+    sent with the delete. The first call to `reserve` sets the prefetch limit.
     """
 
     def __init__(
@@ -39,7 +40,9 @@ class RaftdConnection(LoadConnection):
         #: Maps each pending request ID to its number of puts, or to its negated number of deletes.
         self._pending: dict[int, int] = {}
         self._subscription = 0
-        self._received = self._prefetch = self._credit = 0
+        self._received = self._requested = 0
+        self._pushed: list[operations.JobAndToken] = []
+        self._unsent = bytearray()
         self._decoder = FrameDecoder()
         self.socket.sendall(
             w.encode_hello(w.SessionHello("", os.urandom(SESSION_TOKEN_BYTES), "bench"))
@@ -49,14 +52,23 @@ class RaftdConnection(LoadConnection):
         self._decoder.raise_size_limit()
         w.decode_attached_hello(hello_body)
 
-    def _request(self, operation: operations.Operation, count: int = 0) -> bytes:
+    def _send(self, operation: operations.Operation, count: int = 0) -> None:
+        """Add a request to those that `_flush` writes. `count` is its value in `_pending`."""
         self._last_id = id = self._last_id + 1
         self._pending[id] = count
-        return w.encode_request(w.OperationRequest(id, next(iter(self._pending)), [], operation))
+        request = w.OperationRequest(id, next(iter(self._pending)), [], operation)
+        self._unsent += w.encode_request(request)
+
+    def _flush(self) -> None:
+        if self._unsent:
+            self.socket.sendall(bytes(self._unsent))
+            self._unsent.clear()
 
     def perform(self, batch: Sequence[operations.Operation]) -> list[object]:
         """Send puts, reserves or deletes, and return their replies. Do not mix with `receive`."""
-        self.socket.sendall(b"".join(map(self._request, batch)))
+        for operation in batch:
+            self._send(operation)
+        self._flush()
         replies: list[object] = []
         while self._pending:
             while (body := self._decoder.next_frame()) is None:
@@ -71,37 +83,37 @@ class RaftdConnection(LoadConnection):
         return replies
 
     def put(self, count: int) -> None:
-        batches = [BATCH] * (count // BATCH) + [count % BATCH] * (count % BATCH > 0)
-        self.socket.sendall(
-            b"".join(
-                self._request(operations.Put(self._tube, [self._job] * size), size)
-                for size in batches
-            )
-        )
+        while count:
+            size = min(count, BATCH)
+            self._send(operations.Put(self._tube, [self._job] * size), size)
+            count -= size
+        self._flush()
 
     def reserve(self, count: int) -> None:
+        self._requested += count
         if not self._subscription:
-            self._prefetch = count
-            request = self._request(operations.Subscribe([self._tube], count))
+            self._send(operations.Subscribe([self._tube], count))
             self._subscription = self._last_id
-            self.socket.sendall(request)
-            return
-        self._credit += count
-        if self._credit * 2 >= self._prefetch:
-            self.socket.sendall(
-                self._request(operations.Flow(self._subscription, self._received, self._credit))
-            )
-            self._credit = 0
+        self._delete_requested()
+
+    def _delete_requested(self) -> None:
+        """Delete the jobs that are both requested and pushed, and return their credit."""
+        if count := min(self._requested, len(self._pushed)):
+            for jobs in batched(self._pushed[:count], MAX_JOBS_PER_OPERATION, strict=False):
+                self._send(operations.Delete(list(jobs)), -len(jobs))
+            self._send(operations.Flow(self._subscription, self._received, count))
+            del self._pushed[:count]
+            self._requested -= count
+        self._flush()
 
     def receive(self) -> None:
         self._decoder.feed(self._read())
-        jobs = []
         while (body := self._decoder.next_frame()) is not None:
             answer = w.decode_response(body)
             reply = answer.reply
             if type(reply) is r.Pushed:
                 self._received = reply.number
-                jobs.append((reply.job.id, reply.job.token))
+                self._pushed.append((reply.job.id, reply.job.token))
                 continue
             count = self._pending.pop(answer.id, 0)
             if type(reply) is r.InsertedMany and count > 0:
@@ -110,6 +122,4 @@ class RaftdConnection(LoadConnection):
                 self.deletes_done -= count
             elif not isinstance(reply, r.Subscribed | r.Flowing):
                 raise unexpected_reply(body)
-        for start in range(0, len(jobs), MAX_JOBS_PER_OPERATION):
-            batch = jobs[start : start + MAX_JOBS_PER_OPERATION]
-            self.socket.sendall(self._request(operations.Delete(batch), -len(batch)))
+        self._delete_requested()
