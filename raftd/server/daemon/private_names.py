@@ -43,18 +43,6 @@ TWISTED_NAMES: list[tuple[str, str, tuple[str, ...]]] = [
         "twisted.application.internet:ClientService",
         ("_log",),
     ),
-    (
-        "raftd.server.web.http.site",
-        "twisted.web.http:HTTPChannel",
-        (
-            "_handlingRequest",
-            "_networkProducer",
-            "_path",
-            "_respondToBadRequestAndDisconnect",
-            "_send100Continue",
-            "_waitingForTransport",
-        ),
-    ),
 ]
 
 

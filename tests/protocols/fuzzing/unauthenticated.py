@@ -67,7 +67,6 @@ class FuzzedNode:
         self._callers = RequestAuthenticator(self.node, clock, self.authentication, sessions)
         self._router = router_of(self.node, clock, context, sessions)
         limiter = self.listeners.limiter[1]
-        # twisted.web resets its timers, which the scheduler of the simulation does not support.
         self._http_clock = Clock()
         self._site = Site(
             self._http_clock,

@@ -15,7 +15,7 @@ import idna
 from raftd.common.addresses import parse_address
 
 #: A request that has none of these headers passes all checks in this module.
-BROWSER_HEADERS = frozenset({"sec-fetch-site", "origin", "referer", "accept-language"})
+BROWSER_HEADERS = frozenset({b"sec-fetch-site", b"origin", b"referer", b"accept-language"})
 #: Accepted values of Sec-Fetch-Site: same-origin requests, and URLs entered by the user.
 _ALLOWED_FETCH_SITES = ("same-origin", "none")
 _HOST = re.compile(r"[a-z0-9_.:%-]+")

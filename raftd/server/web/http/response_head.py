@@ -1,7 +1,4 @@
-"""The status line and headers of a reply.
-
-They are encoded here because twisted.web validates each header of each reply, which is slow.
-"""
+"""The status line and headers of a reply."""
 
 from collections.abc import Mapping
 from functools import lru_cache

@@ -1,4 +1,4 @@
-"""The HTTP server: twisted.web's parser with limits on connections, sizes and durations.
+"""The HTTP server: connections, with limits on their number, buffers and durations.
 
 Each complete request is passed to the handler as an `HttpRequest`. The handler replies to it once,
 immediately or later.
@@ -7,18 +7,16 @@ immediately or later.
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, cast
 from urllib.parse import unquote
 
 import msgspec
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IAddress, IPushProducer
-from twisted.internet.protocol import ServerFactory, connectionDone
+from twisted.internet.protocol import Protocol, ServerFactory, connectionDone
 from twisted.logger import Logger
 from twisted.python.failure import Failure
-from twisted.web import http
-from twisted.web.http import NO_BODY_CODES
-from twisted.web.http_headers import Headers
+from twisted.web.http import NO_BODY_CODES, toChunk
+from zope.interface import implementer
 
 from raftd.common.clock import Clock, DelayedCall, cancel_if_active
 from raftd.common.limits import MAX_HTTP_BODY_BYTES
@@ -27,11 +25,12 @@ from raftd.server.listeners.auth.authentication import Authentication
 from raftd.server.listeners.auth.read_permissions import Permissions
 from raftd.server.listeners.client_limits import ConnectionLimiter
 from raftd.server.listeners.context import ServerContext
-from raftd.server.listeners.runtime.sockets import SocketTransport, unsent, write_immediately
+from raftd.server.listeners.runtime.sockets import SocketTransport, tune, unsent, write_immediately
 from raftd.server.node.node import Node
 from raftd.server.web.auth.cookies import BrowserSession
 from raftd.server.web.auth.csrf import BROWSER_HEADERS, has_unknown_host, is_cross_site
 from raftd.server.web.http import problems
+from raftd.server.web.http.parser import RequestParser
 from raftd.server.web.http.response_head import encode_head
 
 #: Seconds between checks for a fully sent reply.
@@ -42,6 +41,8 @@ HTTP_LINGER_S = 1.0
 #: The maximum time in seconds for receiving a request.
 REQUEST_TIMEOUT_S = 10.0
 HTTP_IDLE_S = 60
+#: Seconds after which an idle connection that has not closed is aborted.
+_CLOSE_TIMEOUT_S = 15
 #: The maximum total size in bytes of incomplete request bodies.
 MAX_BUFFERED_BODY_BYTES = 64 << 20
 #: Bytes allowed in a request body beyond twice the maximum job size. (JSON can double the size of a
@@ -57,24 +58,21 @@ _HTTP_1_1 = b"HTTP/1.1"
 class HttpRequest:
     """A request. `parts` are the percent-decoded path segments."""
 
-    def __init__(
-        self, channel: SiteConnection, method: bytes, target: bytes, headers: Headers, body: bytes
-    ) -> None:
-        self.method = method.decode("ascii", "replace")
-        self.parts = _split_path(target)
+    def __init__(self, channel: SiteConnection, request: RequestParser) -> None:
+        assert request.headers is not None
+        path, _, query = request.target.decode("utf-8", "replace").partition("?")
+        self.method = request.method.decode()
+        self.parts = _split_path(path)
         #: The raw query string.
-        self.query = target.partition(b"?")[2].decode("ascii", "replace")
-        self.body = body
+        self.query = query
+        self.body = bytes(request.body)
         self.channel = channel
         #: The transport of the connection, which provides the client certificate.
         self.transport = channel.transport
         #: Whether the client is still waiting for a reply.
         self.is_open = True
-        self._headers = {
-            name.decode().lower(): values[0].decode("latin-1")
-            for name, values in headers.getAllRawHeaders()
-        }
-        self._may_be_browser = not BROWSER_HEADERS.isdisjoint(self._headers)
+        self._headers = request.headers
+        self._may_be_browser = self.has_any_header(BROWSER_HEADERS)
         self._is_delivery_checked = False
         #: The caller's login, if any (`web/auth/authenticate.py`).
         self.login: Login | None = None
@@ -87,7 +85,12 @@ class HttpRequest:
 
     def header(self, name: str) -> str | None:
         """Return the first value of a header, decoded as Latin-1 but not validated, or None."""
-        return self._headers.get(name.lower())
+        value = self._headers.get(name.lower().encode())
+        return None if value is None else value.decode("latin-1").rstrip(" \t")
+
+    def has_any_header(self, names: frozenset[bytes]) -> bool:
+        """Return whether the request has one of these headers, whose names are in lowercase."""
+        return not names.isdisjoint(self._headers)
 
     @property
     def is_cross_site(self) -> bool:
@@ -192,7 +195,7 @@ class HttpRequest:
         if not has_body:
             channel.finish_reply()
             return None
-        channel.registerProducer(producer, True)
+        channel.producer = producer
         return StreamedReply(channel, is_chunked)
 
 
@@ -200,16 +203,15 @@ def do_nothing() -> None:
     pass
 
 
-def _split_path(target: bytes) -> list[str]:
-    """Return the percent-decoded path segments of a request target in origin or absolute form."""
-    target = target.partition(b"?")[0]
-    if not target.startswith(b"/"):
-        scheme, _, rest = target.partition(b"://")
-        if scheme not in (b"http", b"https") or not rest:
+def _split_path(target: str) -> list[str]:
+    """Return the percent-decoded segments of a path, or of an absolute URL without a query."""
+    if not target.startswith("/"):
+        scheme, _, rest = target.partition("://")
+        if scheme not in ("http", "https") or not rest:
             return [NO_PATH]
-        target = b"/" + rest.partition(b"/")[2]
-    path = target[1:].decode("utf-8", "replace")
-    return [unquote(part) for part in path.split("/")] if "%" in path else path.split("/")
+        target = "/" + rest.partition("/")[2]
+    parts = target[1:].split("/")
+    return [unquote(part) for part in parts] if "%" in target else parts
 
 
 class StreamedReply:
@@ -219,7 +221,7 @@ class StreamedReply:
 
     def write(self, data: bytes) -> None:
         if data:  # an empty chunk would end the reply
-            self._channel.writeSequence(http.toChunk(data) if self._is_chunked else [data])
+            self._channel.transport.write(b"".join(toChunk(data)) if self._is_chunked else data)
             self._channel.count_write(len(data))
 
     @property
@@ -229,8 +231,7 @@ class StreamedReply:
 
     def finish(self) -> None:
         if self._is_chunked:
-            self._channel.writeSequence(http.toChunk(b""))
-        self._channel.unregisterProducer()
+            self._channel.transport.write(b"".join(toChunk(b"")))
         self._channel.finish_reply()
 
     def abort(self) -> None:
@@ -254,91 +255,121 @@ async def respond(call: HttpRequest, handler: Handler) -> None:
         call.fail()
 
 
-class _Request:
-    """Receives a request from twisted.web's parser, and limits the size of its body.
+@implementer(IPushProducer)
+class SiteConnection(Protocol):
+    """An HTTP connection from the address `host`, which serves one request at a time."""
 
-    This replaces `http.Request`, which parses cookies and forms, and stores large bodies in
-    temporary files whose descriptors the connection limit does not account for.
-    """
-
-    responseHeaders = Headers()  # written by the parser, but never sent
-
-    def __init__(self, channel: SiteConnection, queued: object) -> None:
-        self.requestHeaders = Headers()
-        self._channel = channel
-        self._body = bytearray()
-        self._max_bytes = max(
-            MAX_HTTP_BODY_BYTES, channel.site.node.max_job_size * 2 + HTTP_BODY_SLACK
-        )
-
-    def parseCookies(self) -> None:
-        """Do nothing: `BrowserSessions` finds the only cookie that is used."""
-
-    def gotLength(self, length: int | None) -> None:
-        if length is not None and length > self._max_bytes:
-            self._channel.refuse("too-large", f"the body is larger than {self._max_bytes} bytes")
-
-    def handleContentChunk(self, data: bytes) -> None:
-        channel = self._channel
-        self._body += data
-        channel.site.buffered_body_bytes += len(data)
-        self.gotLength(len(self._body))
-        if channel.site.buffered_body_bytes > MAX_BUFFERED_BODY_BYTES:
-            channel.refuse("overloaded", "too many incomplete requests; try again")
-        if channel.is_refused:
-            self._release_body()
-
-    def requestReceived(self, method: bytes, target: bytes, version: bytes) -> None:
-        call = HttpRequest(self._channel, method, target, self.requestHeaders, bytes(self._body))
-        self._release_body()
-        self._channel.call_received(call, version)
-
-    def connectionLost(self, reason: Failure) -> None:
-        self._release_body()
-
-    def _release_body(self) -> None:
-        self._channel.site.buffered_body_bytes -= len(self._body)
-        self._body.clear()
-
-
-class SiteConnection(http.HTTPChannel):
-    """An HTTP connection from the address `host`."""
-
-    requestFactory = cast(Any, _Request)
-    maxHeaders = 100
     listener = "http"
     transport: SocketTransport
-    callLater: Any
 
     def __init__(self, site: Site, host: str | None) -> None:
-        super().__init__()
         self.site = site
         self.host = host
-        self.callLater = site.clock.callLater
-        self.timeOut = HTTP_IDLE_S
         #: Cached logins, keyed by Authorization header or browser session.
         self.known_logins: dict[str | BrowserSession, Login] = {}
         #: The most recent request and its HTTP version.
         self.call: HttpRequest | None = None
         self.version = _HTTP_1_1
-        self.is_refused = False
-        self._request_timeout_call: DelayedCall | None = None
-        self._is_receiving = False  # whether a request is incomplete
+        #: The producer of the reply that is being streamed.
+        self.producer: IPushProducer | None = None
+        self._clock = site.clock
+        self._incoming: RequestParser | None = None  # the request that is incomplete
+        self._buffered_bytes = 0  # its share of `Site.buffered_body_bytes`
+        self._request_timer: DelayedCall | None = None
+        self._idle_timer: DelayedCall | None = None
+        self._replied_s = site.clock.seconds()
+        self._has_valid_host = False
+        self._is_replying = False  # whether the reply to a complete request is unfinished
+        self._is_persistent = True
+        self._is_refused = False
+        self._is_closing = False  # whether the connection closes once its output is sent
+        self._is_output_full = False
         self._is_lost = False
         self._is_cut_off = False  # whether the connection was aborted with an unsent reply
         self._was_all_sent = False  # whether all replies had been sent when the connection was lost
         self._dropped = 0  # bytes of pipelined requests that were discarded
 
-    def call_received(self, call: HttpRequest, version: bytes) -> None:
+    # -- requests -----------------------------------------------------------------------------
+
+    def connectionMade(self) -> None:
+        tune(self.transport)
+        self.transport.registerProducer(self, True)
+        self._idle_timer = self._clock.callLater(HTTP_IDLE_S, self._close_if_idle)
+        self.site.channels.add(self)
+        self.site.limiter.start_login_timeout(self)
+
+    def dataReceived(self, data: bytes) -> None:
+        if self._is_refused or self._is_closing:
+            return
+        if self._is_replying:
+            self._drop_pipelined(data)
+            return
+        if (request := self._incoming) is None:
+            if not data.strip():  # some clients send a line break after a body
+                return
+            max_bytes = max(MAX_HTTP_BODY_BYTES, self.site.node.max_job_size * 2 + HTTP_BODY_SLACK)
+            request = RequestParser(max_bytes)
+        had_head = request.headers is not None
+        try:
+            is_complete = request.feed(data)
+        except problems.Rejected as rejected:
+            self._refuse(request, rejected.problem, str(rejected))
+            return
+        if is_complete:
+            self._request_received(request)
+        else:
+            self._wait_for_rest(request, had_head)
+
+    def _drop_pipelined(self, data: bytes) -> None:
+        """Close the connection after the current reply. Keep reading to detect a disconnect."""
+        self._is_persistent = False
+        self._dropped += len(data)
+        if self._dropped > MAX_HTTP_BODY_BYTES:
+            self.transport.abortConnection()
+
+    def _wait_for_rest(self, request: RequestParser, had_head: bool) -> None:
+        """Keep an incomplete request. Most requests arrive in one piece, and need no timer."""
+        if self._incoming is None:
+            self._incoming = request
+            detail = f"the request did not arrive within {REQUEST_TIMEOUT_S:g} s"
+            self._request_timer = self._clock.callLater(
+                REQUEST_TIMEOUT_S, self._refuse, request, "too-slow", detail
+            )
+        self.site.buffered_body_bytes += len(request.body) - self._buffered_bytes
+        self._buffered_bytes = len(request.body)
+        if request.body and self.site.buffered_body_bytes > MAX_BUFFERED_BODY_BYTES:
+            self._refuse(request, "overloaded", "too many incomplete requests; try again")
+        elif not had_head and request.expects_continue:
+            self.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+
+    def _stop_waiting(self) -> None:
+        """Undo `_wait_for_rest`."""
+        cancel_if_active(self._request_timer)
+        self.site.buffered_body_bytes -= self._buffered_bytes
+        self._incoming, self._request_timer, self._buffered_bytes = None, None, 0
+
+    def _refuse(self, request: RequestParser, problem: str, detail: str) -> None:
+        """Reject the request, ignore further data and close the connection."""
+        self._is_refused = True
+        self._stop_waiting()
+        parts = _split_path(request.target.decode("utf-8", "replace").partition("?")[0])
+        status, body, kind, headers = problems.encode(
+            parts, problem, detail, {"Connection": "close"}
+        )
+        self.transport.write(self.begin_reply(status, kind, len(body), headers) + body)
+        self._clock.callLater(HTTP_LINGER_S, self._close)
+
+    def _request_received(self, request: RequestParser) -> None:
         """Handle a complete request. Under load, wait for a later reactor iteration, so that
         heartbeats are not delayed."""
-        if self.is_refused:
-            return
-        self._cancel_request_timeout()
-        self.call, self.version = call, version
+        if self._incoming is not None:
+            self._stop_waiting()
+        self.call, self.version = HttpRequest(self, request), request.version
+        self._is_replying, self._is_persistent = True, request.is_persistent
+        self._has_valid_host = request.has_valid_host
         limiter = self.site.limiter
         limiter.restart_login_timeout(self)
-        if limiter.has_time_budget(self.site.clock.seconds()):
+        if limiter.has_time_budget(self._clock.seconds()):
             self.resume()
         else:
             limiter.wait(self)
@@ -346,98 +377,67 @@ class SiteConnection(http.HTTPChannel):
     def resume(self) -> None:
         """See `LimitedConnection.resume`."""
         assert self.call is not None
-        hosts = len(self.requests[0].requestHeaders.getRawHeaders(b"Host", ()))
-        if hosts > 1 or (not hosts and self.version == _HTTP_1_1):
-            self.call.problem("bad-request", "the request must have exactly one Host header")
-        else:
+        if self._has_valid_host:
             Deferred.fromCoroutine(respond(self.call, self.site.handler))
+        else:
+            self.call.problem("bad-request", "the request must have exactly one Host header")
 
     def hung_up(self, is_gone: bool) -> None:
         """Do nothing: reads continue during a request, so the transport detects disconnects."""
+
+    # -- replies ------------------------------------------------------------------------------
 
     def begin_reply(
         self, status: int, kind: str, length: int | None, headers: Mapping[str, str]
     ) -> bytes:
         """Return the status line and headers, which the caller must send. See `encode_head`."""
         self.site.context.counters.http_replies[status] += 1
-        if not self.persistent:
+        if not self._is_persistent:
             headers = {**headers, "Connection": "close"}
         return encode_head(self.version, status, kind, length, headers)
 
     def count_write(self, size_bytes: int) -> None:
         """Charge a write to the node's budget for replies if the transport's buffer is full."""
-        if self._waitingForTransport and not (self._is_lost or self._is_cut_off):
+        if self._is_output_full and not (self._is_lost or self._is_cut_off):
             self.site.limiter.replies.charge(self, size_bytes, self.site.node)
-
-    def resumeProducing(self) -> None:
-        self.site.limiter.replies.release(self)
-        super().resumeProducing()
 
     def finish_reply(self) -> None:
         """Read the next request, or close the connection if it is not persistent."""
-        self.requestDone(self.requests[0])
-        if self._waitingForTransport:  # wait until the client has read the reply
-            cast(Any, self._networkProducer).pauseProducing()
+        self._is_replying, self.producer = False, None
+        self._replied_s = self._clock.seconds()
+        if not self._is_persistent:
+            self._close()
+        elif self._is_output_full:  # wait until the client has read the reply
+            self.transport.pauseProducing()
 
-    def log_in(self, login: Login) -> bool:
-        """Log the connection in. Return False if this exceeds the user's connection quota.
+    def pauseProducing(self) -> None:
+        """Pause while the transport's buffer is full."""
+        self._is_output_full = True
+        if self.producer is not None:
+            self.producer.pauseProducing()
+        if not self._is_replying:
+            self.transport.pauseProducing()
 
-        This removes earlier logins, because a proxy can send requests from several users over one
-        connection.
-        """
-        self.known_logins.clear()
-        is_accepted = self.site.authentication.log_in(self.site.node, login, self)
-        if is_accepted:
-            self.site.limiter.cancel_login_timeout(self)
-        else:
-            self.site.limiter.start_login_timeout(self)
-        return is_accepted
+    def resumeProducing(self) -> None:
+        self._is_output_full = False
+        self.site.limiter.replies.release(self)
+        if self.producer is not None:
+            self.producer.resumeProducing()
+        elif not self._is_replying:
+            self.transport.resumeProducing()
 
-    def connectionMade(self) -> None:
-        super().connectionMade()
-        self.site.channels.add(self)
-        self.site.limiter.start_login_timeout(self)
-
-    def setTimeout(self, period: float | None) -> Any:
-        """Keep the idle timer running during requests, because replacing it is expensive."""
-        return super().setTimeout(period) if period or self._is_lost else self.timeOut
-
-    def resetTimeout(self) -> None:
-        """Do nothing when data arrives: each reply restarts the idle timer."""
-
-    def timeoutConnection(self) -> None:
-        if self._is_receiving or self._handlingRequest:
-            self.setTimeout(HTTP_IDLE_S)
-        else:
-            super().timeoutConnection()
-
-    @property
-    def is_login_required(self) -> bool:
-        """See `UnauthenticatedConnection.is_login_required`."""
-        return self.site.node.has_users
-
-    def check_login(self) -> bool:
-        """Return False, because HTTP requests are authenticated individually."""
-        return False
-
-    def abort(self) -> None:
-        """See `UnauthenticatedConnection.abort`."""
-        self._is_cut_off = self._is_cut_off or unsent(self.transport) > 0
-        self.transport.abortConnection()
-
-    def login_ended(self) -> None:
-        """Log the connection out when its login expires or is revoked."""
-        self.known_logins.clear()
-        self.site.limiter.start_login_timeout(self)
-        if self.call is not None:
-            self.call.on_login_ended()
+    def stopProducing(self) -> None:
+        producer, self.producer = self.producer, None
+        if producer is not None:
+            producer.stopProducing()
 
     def when_sent(self, on_sent: Callable[[bool], None]) -> None:
         """See `HttpRequest.when_sent`. The first check follows the next poll, which detects a
         disconnect and writes the reply."""
         self._is_cut_off = self._is_cut_off or self._unsent_at_close is not None
         check = partial(self._check_sent, on_sent, unsent(self.transport), 0.0)
-        self.callLater(0, partial(self.callLater, 0, check))  # one timer can precede that poll
+        # One timer can precede that poll.
+        self._clock.callLater(0, partial(self._clock.callLater, 0, check))
 
     @property
     def _unsent_at_close(self) -> int | None:
@@ -459,87 +459,77 @@ class SiteConnection(http.HTTPChannel):
             on_sent(False)
         else:
             idle_s = idle_s + SENT_CHECK_S if now >= before else 0.0
-            self.callLater(SENT_CHECK_S, partial(self._check_sent, on_sent, now, idle_s))
+            self._clock.callLater(SENT_CHECK_S, partial(self._check_sent, on_sent, now, idle_s))
 
-    def dataReceived(self, data: bytes) -> None:
-        if self.is_refused:
-            return  # ignore the rest of the request until the connection is closed
-        if not self._handlingRequest and data.strip():
-            self._is_receiving = True
-        super().dataReceived(data)
-        # Most requests arrive in one piece and need no timer.
-        if self._is_receiving and self._request_timeout_call is None:
-            self._request_timeout_call = self.callLater(REQUEST_TIMEOUT_S, self._too_slow)
+    # -- logins -------------------------------------------------------------------------------
 
-    def lineReceived(self, line: bytes) -> None:
-        if self.is_refused:  # more lines may already have been buffered
-            return
-        try:
-            super().lineReceived(line)
-        except ValueError:  # Content-Length has too many digits for `int`
-            self._respondToBadRequestAndDisconnect()
+    def log_in(self, login: Login) -> bool:
+        """Log the connection in. Return False if this exceeds the user's connection quota.
 
-    def rawDataReceived(self, data: bytes) -> None:
-        """Drop pipelined requests, and close the connection after the current reply.
-
-        Keep reading in order to detect a disconnect.
+        This removes earlier logins, because a proxy can send requests from several users over one
+        connection.
         """
-        if self.is_refused:
-            return
-        if not self._handlingRequest:
-            super().rawDataReceived(data)
-            return
-        self.persistent = False
-        self._dropped += len(data)
-        if self._dropped > MAX_HTTP_BODY_BYTES:
-            self.transport.abortConnection()
+        self.known_logins.clear()
+        is_accepted = self.site.authentication.log_in(self.site.node, login, self)
+        if is_accepted:
+            self.site.limiter.cancel_login_timeout(self)
+        else:
+            self.site.limiter.start_login_timeout(self)
+        return is_accepted
 
-    def lineLengthExceeded(self, line: bytes) -> None:
-        self.refuse("bad-request", "request line or header too long")
+    @property
+    def is_login_required(self) -> bool:
+        """See `UnauthenticatedConnection.is_login_required`."""
+        return self.site.node.has_users
 
-    def _respondToBadRequestAndDisconnect(self) -> None:
-        self.refuse("bad-request", "invalid HTTP request")
+    def check_login(self) -> bool:
+        """Return False, because HTTP requests are authenticated individually."""
+        return False
 
-    def _send100Continue(self) -> None:
-        if not self.is_refused:
-            super()._send100Continue()
+    def login_ended(self) -> None:
+        """Log the connection out when its login expires or is revoked."""
+        self.known_logins.clear()
+        self.site.limiter.start_login_timeout(self)
+        if self.call is not None:
+            self.call.on_login_ended()
 
-    def _cancel_request_timeout(self) -> None:
-        self._is_receiving = False
-        cancel_if_active(self._request_timeout_call)
-        self._request_timeout_call = None
+    # -- the end of the connection ------------------------------------------------------------
 
-    def _too_slow(self) -> None:
-        self.refuse("too-slow", f"the request did not arrive within {REQUEST_TIMEOUT_S:g} s")
+    def _close_if_idle(self) -> None:
+        """Close an idle connection. Moving the timer after each reply would be slower."""
+        is_busy = self._is_replying or self._incoming is not None
+        rest_s = HTTP_IDLE_S - (0 if is_busy else self._clock.seconds() - self._replied_s)
+        if rest_s > 0:
+            self._idle_timer = self._clock.callLater(rest_s, self._close_if_idle)
+        else:
+            self._idle_timer = self._clock.callLater(_CLOSE_TIMEOUT_S, self.abort)
+            self._close()
 
-    def refuse(self, problem: str, detail: str) -> None:
-        """Reject the request, ignore further data and close the connection."""
-        if self.is_refused:
-            return
-        self.is_refused = True
-        self._cancel_request_timeout()
-        parts = _split_path(getattr(self, "_path", b""))  # set after a valid request line
-        status, body, kind, headers = problems.encode(
-            parts, problem, detail, {"Connection": "close"}
-        )
-        self.transport.write(self.begin_reply(status, kind, len(body), headers) + body)
-        self.callLater(HTTP_LINGER_S, self.transport.loseConnection)
+    def _close(self) -> None:
+        """Close the connection after all data has been sent."""
+        if not (self._is_closing or self._is_lost):
+            self._is_closing = True
+            self.transport.unregisterProducer()
+            self.transport.loseConnection()
+
+    def abort(self) -> None:
+        """See `UnauthenticatedConnection.abort`."""
+        self._is_cut_off = self._is_cut_off or unsent(self.transport) > 0
+        self.transport.abortConnection()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self._is_lost = True
         self._was_all_sent = not unsent(self.transport)
-        self._cancel_request_timeout()
+        self._stop_waiting()
+        cancel_if_active(self._idle_timer)
         self.site.authentication.log_out(self)
         self.site.limiter.cancel_login_timeout(self)
         self.site.limiter.forget(self)
         self.site.limiter.replies.release(self)
         self.site.channels.discard(self)
-        super().connectionLost(reason)
         self.stopProducing()
         # Break the reference cycles, because they may never be collected (`garbage_collector.py`).
-        self.unregisterProducer()
-        self.requests.clear()
-        call, self.call = self.call, None
+        call, self.call, self._idle_timer = self.call, None, None
         if call is not None and call.is_open:
             call.is_open = False
             call.on_disconnect()

@@ -151,6 +151,7 @@ class _Targets(s.Input):
 
 
 _OPTION_HEADERS = [item.encode_name for item in msgspec.structs.fields(_Options)]
+_OPTION_KEYS = frozenset(name.lower().encode() for name in _OPTION_HEADERS)
 _DEFAULT_JOB = NewJob()
 
 
@@ -290,9 +291,9 @@ def _read_jobs(call: HttpRequest, body: NewJobs | bytes) -> list[NewJob]:
 
 def _read_options(call: HttpRequest) -> dict[str, Any]:
     """Return the fields of `NewJob` that the request headers specify. Raises BadRequest."""
-    headers = {name: value for name in _OPTION_HEADERS if (value := call.header(name)) is not None}
-    if not headers:
+    if not call.has_any_header(_OPTION_KEYS):
         return {}
+    headers = {name: value for name in _OPTION_HEADERS if (value := call.header(name)) is not None}
     options = msgspec.structs.asdict(convert(headers, _Options, "request headers"))
     try:
         # The values of request headers have been decoded as Latin-1.

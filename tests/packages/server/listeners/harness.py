@@ -144,7 +144,7 @@ class HttpListener:
             if not await router.handles(call):
                 assert self.events.handles(call) or operations.handles(call)
 
-        # twisted.web resets its timers, which the scheduler of the simulation does not support.
+        # With a clock of its own, a test can let minutes pass without running the cluster.
         self._clock = Clock()
         self.site = Site(
             self._clock,

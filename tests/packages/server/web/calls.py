@@ -111,6 +111,9 @@ class FakeCall:
     def header(self, name: str) -> str | None:
         return self.headers.get(name)
 
+    def has_any_header(self, names: frozenset[bytes]) -> bool:
+        return any(name.lower().encode() in names for name in self.headers)
+
     @property
     def is_cross_site(self) -> bool:
         return is_cross_site(self.method, self.header, ("queue.example",))

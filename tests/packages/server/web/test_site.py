@@ -261,3 +261,70 @@ def test_error_format_does_not_depend_on_the_previous_request(http):
     connection = http.connect()
     assert b"X-Raftd-Error" in connection.send(b"GET /topic HTTP/1.1\r\n\r\n", 100)
     assert b"application/problem+json" in connection.send(b"GARBAGE\r\n\r\n", 100)
+
+
+@pytest.fixture
+def echo(http, monkeypatch):
+    """Return a connection to a handler that replies with the path, a header and the body."""
+
+    async def handler(call):
+        call.reply_json(200, [call.parts, call.header("X-Name"), call.body.decode()])
+
+    monkeypatch.setattr(http.site, "handler", handler)
+    return http.connect()
+
+
+UPGRADE = b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABk\r\n"
+SIZED = b"Content-Length: 3\r\n\r\nabc"
+CHUNKED = b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n2;x=y\r\nbc\r\n0\r\nX-Name: late\r\n\r\n"
+
+
+@pytest.mark.parametrize("piece_bytes", [1, 7, 1_000])
+@pytest.mark.parametrize("offer", [b"", UPGRADE], ids=["plain", "upgrade"])
+@pytest.mark.parametrize("body", [SIZED, CHUNKED], ids=["sized", "chunked"])
+def test_request_arrives_whole_however_it_is_framed(echo, body, offer, piece_bytes):
+    request = b"POST /a/b HTTP/1.1\r\nHost: a\r\n" + offer + body
+    for _ in range(2):
+        pieces = (request[at : at + piece_bytes] for at in range(0, len(request), piece_bytes))
+        reply = b"".join(map(echo.send, pieces))
+        assert json.loads(reply.partition(b"\r\n\r\n")[2]) == [["a", "b"], None, "abc"]
+    assert not echo.is_closed
+
+
+def test_header_has_its_first_value_without_surrounding_space(echo):
+    reply = echo.send(b"GET / HTTP/1.1\r\nHost: a\r\nx-NAME: \tb c \r\nX-Name: d\r\n\r\n")
+    assert json.loads(reply.partition(b"\r\n\r\n")[2])[1] == "b c"
+
+
+def test_client_that_expects_the_status_100_receives_it_once(echo):
+    head = b"POST / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n"
+    assert echo.send(head) == b"HTTP/1.1 100 Continue\r\n\r\n"
+    assert echo.send(b"a") == b""
+    assert echo.send(b"b").startswith(b"HTTP/1.1 200")
+
+
+@pytest.mark.parametrize("offer", [b"", UPGRADE], ids=["plain", "upgrade"])
+def test_pipelined_request_is_not_served_and_its_client_learns_that(echo, offer):
+    reply = echo.send(2 * (b"POST / HTTP/1.1\r\nHost: a\r\n" + offer + SIZED))
+    assert (reply.count(b"HTTP/1.1 200"), b"Connection: close" in reply) == (1, True)
+    assert echo.is_closed
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        b"GET / HTTP/2.0\r\nHost: a\r\n\r\n",
+        b"GET /\r\n\r\n",
+        b"GET /" + b"a" * 17_000 + b" HTTP/1.1\r\nHost: a\r\n\r\n",
+        b"GET / HTTP/1.1\r\nHost: a\r\nX-Name: " + b"a" * 17_000,
+        b"GET / HTTP/1.1\r\nHost: a\r\n" + b"X-Name: a\r\n" * 100 + b"\r\n",
+        b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n" + CHUNKED,
+        b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n" + SIZED,
+        b"POST / HTTP/1.1\r\nHost: a\r\n" + CHUNKED.replace(b"chunked", b"gzip, chunked"),
+        b"POST / HTTP/1.1\r\nHost: a\r\n" + CHUNKED[:-4] + b"a" * 40_000,
+    ],
+    ids=["2.0", "0.9", "target", "header", "headers", "both", "two sizes", "gzip", "trailer"],
+)
+def test_ambiguous_or_endless_request_is_rejected(echo, request_):
+    pieces = (request_[at : at + 4_096] for at in range(0, len(request_), 4_096))
+    assert b"".join(map(echo.send, pieces)).startswith(b"HTTP/1.1 400")
