@@ -15,5 +15,6 @@ The modules can be read in any order:
   They must remain free of clocks, files and randomness.
 - `diagnostics.py`, `number_options.py`, `exit_signals.py`, `console_width.py` and `reporting.py`
   support commands that run in a terminal.
+- `slots.py` keeps the attributes of large classes fast.
 - `new_files.py` keeps commands from overwriting a file.
 """

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 import msgspec
 
 from raftd.common.limits import LIMITS, Limits
+from raftd.common.slots import Slotted
 from raftd.raft.disk import Room, Writes
 from raftd.raft.log import Log
 from raftd.raft.logtime import LogClock
@@ -26,7 +27,7 @@ class RaftConfig(msgspec.Struct, frozen=True):
     limits: Limits = LIMITS
 
 
-class RaftState:
+class RaftState(metaclass=Slotted):
     """A node's term, role, log, membership and pending effects.
 
     `incarnation` counts the processes that have used the data directory; the first is 1.

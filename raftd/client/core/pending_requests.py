@@ -12,7 +12,7 @@ original order, with new ids. They fail only after all known nodes have been tri
 can overtake such puts, so a flush and the close of a parent wait for the replies to earlier puts.
 """
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -45,6 +45,7 @@ from raftd.common.limits import (
     SESSION_TOKEN_BYTES,
     SMALL_RESULT_BYTES,
 )
+from raftd.common.slots import Slotted
 from raftd.protocol.connection.credentials import NO_CREDENTIALS, Credentials
 from raftd.protocol.connection.url import HostPort
 from raftd.protocol.schema import operations
@@ -193,7 +194,7 @@ def _convert_rejection(reply: object) -> object:
     return reply
 
 
-class Requests(ABC):
+class Requests(metaclass=Slotted):
     """A session and its pending requests. The caller passes the current time in seconds."""
 
     def __init__(self, link: Link, name: str, random: Random, cluster: str) -> None:

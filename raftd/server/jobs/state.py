@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Literal
 
 from raftd.common.limits import MAX_JOB_BYTES, SESSION_TIMEOUT_MS
+from raftd.common.slots import Slotted
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.commands import LowMemory, Settings
 from raftd.protocol.schema.operations import AttemptReport
@@ -173,7 +174,7 @@ class TubeClaims(dict[str, str]):
             self._counts[previous] -= 1
 
 
-class Queue:
+class Queue(metaclass=Slotted):
     """The replicated state of the queue.
 
     `applied_index` and `now_ms` are part of the state and are updated atomically with it (R18 in

@@ -6,7 +6,7 @@ by clients that send too many requests or do not read replies. `reply_budget.py`
 data of all connections together.
 """
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Callable
 from enum import Enum, auto
 
@@ -18,6 +18,7 @@ from zope.interface import implementer
 
 from raftd.common.clock import DelayedCall, Reactor, cancel_if_active
 from raftd.common.limits import WRITE_BUFFER_BYTES
+from raftd.common.slots import Slotted
 from raftd.protocol.schema.users import Login
 from raftd.server.listeners.auth.authentication import Authentication
 from raftd.server.listeners.auth.read_permissions import Permissions, is_login_valid
@@ -96,7 +97,7 @@ _CLOSED = ConnectionState.CLOSED
 
 
 @implementer(IPushProducer, IHalfCloseableProtocol)
-class ClientConnection(Protocol, ABC):
+class ClientConnection(Protocol, metaclass=Slotted):
     """A client connection. Subclasses parse the requests.
 
                      CLIENT_CLOSED

@@ -1,12 +1,13 @@
 """The part of a node that its components, listeners and operators share."""
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Callable, Mapping
 from typing import Literal
 
 from raftd.common.errors import CorruptionError
 from raftd.common.limits import DEFAULT_JOB_BYTES, MAX_JOB_BYTES, SMALL_RESULT_BYTES
 from raftd.common.note import Note
+from raftd.common.slots import Slotted
 from raftd.protocol.schema.levels import MIN_LEVEL
 from raftd.raft.core import Raft
 from raftd.raft.log import Log
@@ -25,7 +26,7 @@ from raftd.server.node.monitoring.observations import Observations
 from raftd.server.storage.store import Opened, Store
 
 
-class NodeState(ABC):
+class NodeState(metaclass=Slotted):
     """A node's replicated state, log and client sessions, and its interfaces to the outside."""
 
     def __init__(

@@ -20,6 +20,7 @@ from raftd.common.clock import Clock, DelayedCall
 from raftd.common.histogram import LATENCIES, Histogram
 from raftd.common.limits import LIMITS, Limits
 from raftd.common.note import Note
+from raftd.common.slots import Slotted
 from raftd.raft.messages import ENTRY_OVERHEAD_BYTES, Entry, Snapshot, total_bytes
 from raftd.raft.ready import NO_BASE, Base, Persist
 from raftd.server.storage.bodies import BodyFiles
@@ -82,7 +83,7 @@ class Opened(NamedTuple):
     config_entries: list[Entry]
 
 
-class Store:
+class Store(metaclass=Slotted):
     """The data directory. Call `open` once, then `persist` and `update_identity`, then `close`.
 
     `fail` is called with the first OSError and must terminate the process. No further callbacks run

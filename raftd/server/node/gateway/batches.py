@@ -21,6 +21,7 @@ import msgspec
 
 from raftd.common.histogram import COUNTS, LATENCIES, Histogram
 from raftd.common.limits import Limits
+from raftd.common.slots import Slotted
 from raftd.protocol.schema import operations
 from raftd.protocol.schema.commands import (
     Batch,
@@ -53,7 +54,6 @@ from raftd.server.node.gateway.ordered_channel import (
     CommandQueue,
     OrderedChannel,
     Read,
-    size_of,
 )
 from raftd.server.node.gateway.session_channel import OnReply, SessionChannel
 
@@ -80,7 +80,7 @@ class _UnappliedBatch(msgspec.Struct, gc=False):
     weight: int = 1
 
 
-class Gateway:
+class Gateway(metaclass=Slotted):
     """Local client sessions and their unapplied commands."""
 
     def __init__(
@@ -358,8 +358,7 @@ class Gateway:
             queued = session.queued
             is_served = False
             while queued:
-                command = queued[0]
-                command_bytes = size_of(command)
+                command, command_bytes = queued[0]
                 units += (
                     costs.command
                     if type(command) in BASE_COST_COMMANDS

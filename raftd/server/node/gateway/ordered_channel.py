@@ -184,7 +184,7 @@ _TRANSITIONS = {
     ChannelState.REPLICATED: (ChannelState.CLOSED,),
     ChannelState.CLOSED: (),
 }
-_NEW, _CLOSED = ChannelState.NEW, ChannelState.CLOSED  # looking up an enum member is slow
+NEW, CLOSED = ChannelState.NEW, ChannelState.CLOSED  # looking up an enum member is slow
 
 
 class CommandQueue(ABC):
@@ -194,8 +194,8 @@ class CommandQueue(ABC):
         self.number = number
         #: Called if the outcome of a command is unknown. It must close the connection.
         self.on_lost = on_lost
-        #: Commands waiting to be batched.
-        self.queued: deque[Command] = deque()
+        #: Commands waiting to be batched, with their `size_of`.
+        self.queued: deque[tuple[Command, int]] = deque()
         self.state = ChannelState.NEW
         #: The user's credentials. The state machine checks permissions for each command.
         self.login: Login | None = None
@@ -309,12 +309,12 @@ class OrderedChannel(CommandQueue):
 
         Do nothing if the session is closed.
         """
-        if self.state is _CLOSED:
+        if self.state is CLOSED:
             return
         if rejection := self._gateway.find_rejection(command):
             self.local(lambda: rejection, done)
             return
-        if self.state is _NEW:
+        if self.state is NEW:
             self._advance(ChannelState.USED)
         size = size_of(command)
         self._count_bytes(size)
@@ -419,7 +419,7 @@ class OrderedChannel(CommandQueue):
         command, size = argument
         reserve = self._prepare(command) if type(command) in _PREPARED_COMMANDS else None
         self._awaiting_reply.append((done, size, reserve))
-        self.queued.append(reserve or command)
+        self.queued.append((reserve or command, size))
         self._gateway.enqueue(self)
 
     def _prepare(self, command: Command) -> Reserve | ReserveJob | Perform | None:

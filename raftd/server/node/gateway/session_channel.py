@@ -12,6 +12,8 @@ from raftd.protocol.schema import operations
 from raftd.protocol.schema import replies as r
 from raftd.protocol.schema.commands import Attach, AttachAs, Detach, Liveness, SessionRequest
 from raftd.server.node.gateway.ordered_channel import (
+    CLOSED,
+    NEW,
     ChannelState,
     CommandQueue,
     SessionOwner,
@@ -66,7 +68,7 @@ class SessionChannel(CommandQueue):
         `is_repeat` marks a retry. The gateway never rejects a retried put, because the put may
         already have been applied.
         """
-        if self.state is ChannelState.CLOSED:
+        if self.state is CLOSED:
             return
         command = SessionRequest(self.number, id, answered, waiting, operation)
         if not is_repeat and (rejection := self._gateway.find_rejection(command)):
@@ -79,7 +81,7 @@ class SessionChannel(CommandQueue):
             self._reserves[id] = command
         elif self._reserves and type(operation) is operations.StopReserving:
             self._reserves.pop(operation.ask, None)
-        self._queue(command)
+        self._queue(command, size)
 
     def repeat_reserve(self, reply: r.Reply) -> r.Reply | None:
         """Repeat the request, which then reserves other jobs.
@@ -101,10 +103,11 @@ class SessionChannel(CommandQueue):
         self._queue(liveness)
         return True
 
-    def _queue(self, command: Attach | AttachAs | Liveness | SessionRequest) -> None:
-        if self.state is ChannelState.NEW:
+    def _queue(self, command: Attach | AttachAs | Liveness | SessionRequest, size: int = 0) -> None:
+        """Queue a command for the next batch. `size` is its `size_of`, if that is known."""
+        if self.state is NEW:
             self._advance(ChannelState.USED)
-        self.queued.append(command)
+        self.queued.append((command, size or size_of(command)))
         self._gateway.enqueue(self)
 
     @property
@@ -117,7 +120,7 @@ class SessionChannel(CommandQueue):
 
         A reply can also report that another connection has attached to the session.
         """
-        if isinstance(reply, r.RequestReply):
+        if type(reply) is r.RequestReply:
             content = reply.reply
             if type(content) is r.Pushed:
                 self.deliveries.add(content.job.token)

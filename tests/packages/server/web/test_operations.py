@@ -25,7 +25,7 @@ def start(level: int = FEATURE_LEVEL) -> tuple[Listener, set[type]]:
     enqueue = gateway.enqueue
 
     def record(channel) -> None:
-        submitted.update(map(type, channel.queued))
+        submitted.update(type(command) for command, _ in channel.queued)
         enqueue(channel)
 
     gateway.enqueue = record
