@@ -96,6 +96,8 @@ class _Principal(msgspec.Struct, gc=False):
     expires_ms: float = inf
     #: The user, if they have a quota for puts.
     payer: User | None = None
+    #: Whether only a change of the users can end the login.
+    is_permanent: bool = False
 
 
 _INVALID = _Principal("", "", None, -inf)
@@ -179,7 +181,12 @@ class Access:
         ):
             return _INVALID
         payer = user if user.has_put_quota else None
-        return _Principal(name, user.identity, user, expires_ms or inf, payer)
+        is_permanent = not expires_ms and login.how != "node"  # a node can leave the cluster
+        return _Principal(name, user.identity, user, expires_ms or inf, payer, is_permanent)
+
+    def is_permanent(self, login: Login | None) -> bool:
+        """Return whether a login is known to be valid at any time, which saves reading a clock."""
+        return self._principals.get(login, _INVALID).is_permanent
 
     def find_user(self, login: Login | None, now_ms: int) -> str | None:
         """Return the name of the user, or None if the login is invalid, revoked or expired."""

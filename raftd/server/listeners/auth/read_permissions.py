@@ -68,6 +68,11 @@ class Permissions(NamedTuple):
         return self.node.machine.access.find_user(self._valid_login, self.now_ms)
 
     @property
+    def has_user(self) -> bool:
+        """Whether the login is valid."""
+        return self.node.machine.access.is_permanent(self.login) or self.user is not None
+
+    @property
     def identity(self) -> str:
         """A permanent identifier of the user. Unlike a name, it is never reused."""
         return self.node.machine.access.identity(self._valid_login, self.now_ms)

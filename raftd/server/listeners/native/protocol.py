@@ -78,7 +78,9 @@ from raftd.server.node.leader.cron import find_time_problem
 from raftd.server.node.monitoring.members import describe_members
 
 _REQUEST_BYTES = 64
-_NOTICES = r.StopNotice, r.JournalNotice
+_ADAPTED_REPLIES = frozenset(
+    {r.Attached, r.TakenOver, r.NotAuthorized, r.StopNotice, r.JournalNotice, r.OutOfMemory}
+)
 #: The feature level from which clients repeat rejected puts on another node.
 _MOVING_CLIENT_LEVEL = 8
 
@@ -140,7 +142,7 @@ class ClientProtocol(HelloProtocol):
         except FrameError as error:
             self._refuse(str(error))
             return False
-        return True
+        return self._decoder.buffered_bytes > 0
 
     def _is_supported(self, request: _Request) -> bool:
         """Return whether the cluster's feature level is known to suffice for a request."""
@@ -150,9 +152,13 @@ class ClientProtocol(HelloProtocol):
         """Handle a request once it is known whether all nodes support it."""
 
         def known() -> None:
-            if not self.is_closed:
-                self.set_paused(False)
+            if self.is_closed:
+                return
+            self.set_paused(False)
+            if self._is_supported(request):
                 self._handle(request)
+            else:
+                self._reply_now(request.id, w.Failed(AdminOutcome.INVALID, _UPGRADE_NEEDED))
 
         self.set_paused(True)
         self.node.levels.wait(_find_level(request), known)
@@ -161,6 +167,11 @@ class ClientProtocol(HelloProtocol):
     def _handle(self, request: _Request) -> None:
         id, node = request.id, self.node
         self._has_sent_request = True
+        if type(request) is w.OperationRequest and (
+            node.machine.access.is_permanent(self.session.login) or not node.has_users
+        ):
+            self._handle_operation(request)
+            return
         if node.has_users and not _is_allowed(self.permissions(), request):
             self.refused(type(request).__name__)
             need = REQUIRED_PERMISSIONS.get(type(request))
@@ -274,8 +285,6 @@ class ClientProtocol(HelloProtocol):
         text, login = find_access_problem(request.changes), self.session.login
         if not (self.node.has_users or self._is_local or (login and login.how == "node")):
             text = "the first user must be created from the node's own host (`raftd init`)"
-        elif not self._is_supported(request):
-            text = _UPGRADE_NEEDED
         if text:
             self._reply_now(request.id, w.Failed(AdminOutcome.INVALID, text))
             return
@@ -336,16 +345,11 @@ class ClientProtocol(HelloProtocol):
             text = "id: must be greater than all previous ids, and at least 1"
         elif len(request.waiting) > MAX_WAITING_RESERVES:
             text = f"waiting: must contain at most {MAX_WAITING_RESERVES} ids"
-        elif not self._is_supported(request):
-            text = _UPGRADE_NEEDED
         if text:
             self._reply_now(id, w.Failed(AdminOutcome.INVALID, text))
         elif id <= self._applied_id:
             self._submit(request)
-        elif type(operation) is operations.Put and self._context.draining:
-            self._drained_id = id
-            self._reply_now(id, DRAINING)
-        elif type(operation) is operations.Put and self._would_overtake(request):
+        elif type(operation) is operations.Put and self._is_drained(request):
             self._reply_now(id, DRAINING)
         elif reply := find_rejection(operation, self.node):
             self._reply_now(id, reply)
@@ -354,12 +358,16 @@ class ClientProtocol(HelloProtocol):
         else:
             self._submit(request)
 
-    def _would_overtake(self, request: w.OperationRequest) -> bool:
-        """Return whether a put was sent before the client learned of a rejection in drain mode.
+    def _is_drained(self, put: w.OperationRequest) -> bool:
+        """Return whether a put is rejected because of drain mode.
 
-        The client will send the rejected put again, and this put must follow it.
+        That includes a put that was sent before the client learned of a rejection. The client will
+        send the rejected put again, and this put must follow it.
         """
-        return self._level >= _MOVING_CLIENT_LEVEL and request.answered <= self._drained_id
+        if self._context.draining:
+            self._drained_id = put.id
+            return True
+        return put.answered <= self._drained_id and self._level >= _MOVING_CLIENT_LEVEL
 
     def _check_calendar(self, request: w.OperationRequest, plan: operations.Plan) -> None:
         """Validate a schedule's timing settings, then submit the operation.
@@ -424,32 +432,38 @@ class ClientProtocol(HelloProtocol):
         """Send a reply from the session, or a job for a subscription."""
         if type(reply) is r.Pushed:
             self.send(w.encode_response(w.Answer(id, index, reply)))
-            return
-        if isinstance(reply, r.Attached):
-            if self._acquire_connection():
-                self._attached(reply)
-            return
-        answer: r.OperationReply | r.TakenOver | w.NodeReply = reply
-        if isinstance(reply, r.NotAuthorized):
-            if id == 0:
+        elif type(reply) in _ADAPTED_REPLIES:
+            self._adapt_reply(id, reply, index)
+        else:
+            self._answer(id, reply, index)  # type: ignore[arg-type]  # `Attached` is adapted
+
+    def _adapt_reply(self, id: int, reply: object, index: int) -> None:
+        """Handle a reply that concerns the connection, or whose form depends on the client."""
+        match reply:
+            case r.Attached():
+                if self._acquire_connection():
+                    self._attached(reply)
+            case r.TakenOver():
+                self.send(w.encode_response(w.Answer(id, index, reply)))
+                self.finish()
+            case r.NotAuthorized() if id == 0:
                 self.login_ended()
-                return
-            answer = self._operation_refused(id)
-        elif id == 0 and isinstance(reply, _NOTICES) and self._level < reply.since:
-            return
-        elif type(reply) is r.Checkpointed and self._level < FEATURE_LEVEL:
+            case r.NotAuthorized():
+                self._answer(id, self._operation_refused(id), index)
+            case r.StopNotice() | r.JournalNotice() if id or self._level >= reply.since:
+                self._answer(id, reply, index)
+            case r.OutOfMemory():
+                self._answer(id, self._explain_rejection(self._operations.get(id), reply), index)
+
+    def _answer(self, id: int, reply: r.OperationReply | w.NodeReply, index: int) -> None:
+        """Send the reply to an operation."""
+        if self._operations and type(reply) is not r.Subscribed:
             self._operations.pop(id, None)
-            answer = downgrade(reply, self._level)  # unknown fields take a slow path in the client
-        elif isinstance(reply, r.OutOfMemory):
-            answer = self._explain_rejection(self._operations.pop(id, None), reply)
-        elif self._operations and type(reply) is not r.Subscribed:
-            self._operations.pop(id, None)
-        data = w.encode_response(w.Answer(id, index, answer))
-        if type(reply) is r.TakenOver:
-            self.send(data)
-            self.finish()
-        elif id in self._request_sizes:
-            self.write_reply(data, self._request_sizes.pop(id))
+        if self._level < FEATURE_LEVEL and type(reply) is r.Checkpointed:
+            reply = downgrade(reply, self._level)  # unknown fields take a slow path in the client
+        data = w.encode_response(w.Answer(id, index, reply))
+        if (size := self._request_sizes.pop(id, None)) is not None:
+            self.write_reply(data, size)
         else:
             self._waiting_reserves.discard(id)
             self.send(data)

@@ -55,7 +55,7 @@ class RequestAuthenticator:
             call.login = self.authentication.by_certificate(call.transport)
         else:
             login = call.channel.known_logins.get(authorization or "")
-            if login is None or Permissions(self.node, login).user is None:
+            if login is None or not Permissions(self.node, login).has_user:
                 login = await self._log_in(call, authorization)
             call.login = login
 

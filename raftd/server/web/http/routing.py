@@ -255,7 +255,7 @@ class Router:
             return permissions.can_observe_all
         if needs is RequiredPermission.OPERATE:
             return permissions.is_operator
-        return needs is RequiredPermission.NONE or permissions.user is not None
+        return needs is RequiredPermission.NONE or permissions.has_user
 
 
 def refuse(permissions: Permissions, *needs: Need) -> Rejected:
