@@ -20,7 +20,7 @@ _OTHER_SYSTEMS = (
     *("nats", "postgresql", "redis", "beanstalkd"),
 )
 _WITH_TLS = ("nats-fsync-tls", "rabbitmq-tls", "postgresql-standby-tls")
-_RAFTD_VARIANTS = ("raftd-production", "raftd-tls", "raftd-http")
+_RAFTD_VARIANTS = ("raftd-production", "raftd-tls", "raftd-http", "raftd-line")
 _FILE = click.Path(dir_okay=False, writable=True, path_type=Path)
 
 _DATA = click.option(
@@ -111,6 +111,7 @@ _rounds_option = partial(click.option, "--rounds", type=click.IntRange(1, 100))
     type=click.Choice([*_OTHER_SYSTEMS, *_WITH_TLS, *_RAFTD_VARIANTS, "all"]),
     multiple=True,
     help=f"{_AGAINST_HELP} raftd-production has TLS, a user with a quota, a policy and workers. "
+    "raftd-line uses the line protocol for cycles and backlogs, instead of the client protocol. "
     "The other systems with -tls have TLS on all connections, and a user. all: the other systems "
     "without TLS.",
 )

@@ -18,7 +18,6 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from raftd.lab.bench import host, report
 from raftd.lab.bench.loaders.background import BackgroundLoad
 from raftd.lab.bench.loaders.generator import Work
-from raftd.lab.bench.loaders.raftd import MAX_BODY_BYTES
 from raftd.lab.bench.measurement import LoadOptions, measure
 from raftd.lab.bench.rounds import Row, ServerResults
 from raftd.lab.bench.servers import COMPARISON_SERVERS, production
@@ -53,7 +52,6 @@ class ThroughputOptions(LoadOptions, frozen=True):
             return [
                 self._create_row(work, connections, in_flight)
                 for work, connections, in_flight in report.COMPARISON
-                if work != "backlog" or self.size <= MAX_BODY_BYTES
             ]
         works: list[Work] = ["put", "cycle"] if self.work == "both" else [self.work]
         return [self._create_row(work, self.connections, self.in_flight) for work in works]

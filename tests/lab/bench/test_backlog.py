@@ -53,15 +53,11 @@ def test_worker_requests_jobs_when_half_of_its_prefetch_is_free(monkeypatch):
     assert (requests, load.completed, load.unanswered) == ([8, 4, 4], 11, 5)
 
 
-@pytest.mark.parametrize(("size", "backlogs"), [("4096", [300]), ("4097", [])])
-def test_comparison_has_a_backlog_if_the_client_supports_its_jobs(size, backlogs, monkeypatch):
+def test_comparison_has_a_backlog(monkeypatch):
     rows = []
     monkeypatch.setattr(throughput, "run", lambda options, console: rows.extend(options.rows))
-    assert (
-        CliRunner().invoke(bench, ["--comparison", "--size", size, "--jobs", "300"]).exit_code == 0
-    )
-    assert [row.jobs for row in rows if row.jobs] == backlogs
-    assert len(rows) == 6 + len(backlogs)
+    assert CliRunner().invoke(bench, ["--comparison", "--jobs", "300"]).exit_code == 0
+    assert [row.jobs for row in rows] == [300, 0, 0, 0, 0, 0, 0]
 
 
 @pytest.mark.parametrize("option", ["--rate", "--processes"])

@@ -3,9 +3,12 @@
 import pytest
 
 from raftd.client import Client
-from raftd.common.errors import LoadError
+from raftd.lab.bench import measurement
 from raftd.lab.bench.loaders.raftd import RaftdConnection
+from raftd.lab.bench.rounds import Row
+from raftd.lab.bench.servers.raftd import RaftdServer
 from raftd.testing.local_cluster import LocalCluster
+from raftd.testing.node_stats import fetch_stats
 from tests.lab.bench.harness import receive_until
 from tests.packages.client.harness import url
 
@@ -27,5 +30,14 @@ def test_counts_match_the_operations_of_the_node(tmp_path):
             connection.reserve(1)
         assert (connection.deletes_done, queue.stats("t").deletes) == (250, 250)
         connection.close()
-        with pytest.raises(LoadError, match="the body must be at most"):
-            RaftdConnection(cluster.address(1, "client"), "t", bytes(5_000))
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("body_bytes", [20, 65_535])
+def test_cycles_receive_pushed_jobs(tmp_path, body_bytes):
+    options = measurement.LoadOptions(seconds=0.3, warm_up=0)
+    with RaftdServer(tmp_path, 1) as server:
+        cycles = measurement.measure(server, Row("cycle", 3, 20, body_bytes), options).operations
+        stats = fetch_stats(server.addresses[0], 30)
+    assert 0 < cycles <= int(stats["total-jobs"])
+    assert int(stats["cmd-reserve"]) == 0  # the line protocol would count its reserves

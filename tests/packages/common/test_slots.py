@@ -15,21 +15,15 @@ def list_classes(package):
                 yield value
 
 
+def count_attributes(kind):
+    own = [base for base in kind.__mro__ if base.__module__.startswith("raftd.")]
+    return len({name for base in own for name in getattr(base, "__static_attributes__", ())})
+
+
 def test_large_classes_have_slots():
-    large = [
-        kind
-        for package in ("raftd.raft", "raftd.server", "raftd.client.core")
-        for kind in list_classes(package)
-        if MAX_FAST_ATTRIBUTES
-        < len(
-            {
-                name
-                for base in kind.__mro__
-                if base.__module__.startswith("raftd.")
-                for name in getattr(base, "__static_attributes__", ())
-            }
-        )
-    ]
+    packages = ("raftd.raft", "raftd.server", "raftd.client.core")
+    classes = (kind for package in packages for kind in list_classes(package))
+    large = [kind for kind in classes if count_attributes(kind) > MAX_FAST_ATTRIBUTES]
     assert len(large) >= 10
     assert [kind for kind in large if not isinstance(kind, Slotted)] == []
 

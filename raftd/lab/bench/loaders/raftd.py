@@ -4,8 +4,7 @@ import os
 from collections.abc import Sequence
 from itertools import batched
 
-from raftd.common.errors import LoadError
-from raftd.common.limits import MAX_JOBS_PER_OPERATION, SESSION_TOKEN_BYTES
+from raftd.common.limits import MAX_JOBS_PER_OPERATION, MAX_PUT_BYTES, SESSION_TOKEN_BYTES
 from raftd.lab.bench.loaders.connection import LoadConnection, unexpected_reply
 from raftd.protocol.connection.tls import TlsFiles
 from raftd.protocol.schema import operations
@@ -16,9 +15,6 @@ from raftd.protocol.wire.frames import FrameDecoder
 _TTR_MS = 3_600_000
 #: Number of jobs in a batch.
 BATCH = 100
-#: Maximum body size. Larger bodies could hit the limit on unconfirmed bytes and stall pushes before
-#: this client sends its next `Flow`.
-MAX_BODY_BYTES = 4_096
 
 
 class RaftdConnection(LoadConnection):
@@ -32,8 +28,7 @@ class RaftdConnection(LoadConnection):
         self, address: tuple[str, int], tube: str, body: bytes, tls: TlsFiles | None = None
     ) -> None:
         super().__init__(address, tube, body, tls)
-        if len(body) > MAX_BODY_BYTES:
-            raise LoadError(f"the body must be at most {MAX_BODY_BYTES} bytes")
+        self._batch = max(1, min(BATCH, MAX_PUT_BYTES // max(1, len(body))))
         self._tube = tube
         self._job = operations.NewJob(0, 0, _TTR_MS, body)
         self._last_id = 0
@@ -84,7 +79,7 @@ class RaftdConnection(LoadConnection):
 
     def put(self, count: int) -> None:
         while count:
-            size = min(count, BATCH)
+            size = min(count, self._batch)
             self._send(operations.Put(self._tube, [self._job] * size), size)
             count -= size
         self._flush()

@@ -23,7 +23,8 @@ from raftd.lab.secure_cluster import SecureCluster
 COMPARISON_SERVERS: dict[str, Callable[[Path | None], Server]] = {
     "raftd-production": ProductionServer,
     "raftd-tls": partial(RaftdServer, create_cluster=SecureCluster),
-    "raftd-http": partial(RaftdServer, protocol="http"),
+    "raftd-http": partial(RaftdServer, protocol="http", worker_protocol="http"),
+    "raftd-line": partial(RaftdServer, worker_protocol="beanstalkd"),
     "nats-fsync": partial(NatsServer, fsync=True),
     "rabbitmq": RabbitmqServer,
     "postgresql-standby": partial(PostgresqlServer, standby=True),

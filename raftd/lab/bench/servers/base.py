@@ -76,7 +76,7 @@ class Server(ABC):
                     connection.receive()
 
     def find_worker_listeners(self) -> tuple[Protocol, list[tuple[str, int]]]:
-        """Return the protocol and the addresses for workers that prefetch jobs."""
+        """Return the protocol and the addresses for the clients of cycles and backlogs."""
         return self.protocol, self.addresses
 
     # This method is empty instead of abstract, because most servers have no workers.

@@ -21,10 +21,11 @@ _METRIC = re.compile(
     rb"^raftd_(turns_total|snapshots_total|fsync_seconds_count) (\S+)$", re.MULTILINE
 )
 _LISTENERS = {"beanstalkd": "line", "raftd": "client", "http": "http"}
+_VARIANTS = {"beanstalkd": " over the line protocol", "raftd": "", "http": " over HTTP"}
 
 
 class RaftdServer(Server):
-    """A cluster of `nodes` nodes for clients of `protocol`."""
+    """A cluster of `nodes` nodes. Producers use `protocol`, and workers `worker_protocol`."""
 
     def __init__(
         self,
@@ -32,9 +33,11 @@ class RaftdServer(Server):
         nodes: int = 3,
         protocol: Protocol = "beanstalkd",
         create_cluster: Callable[[Path, int], LocalCluster] = LocalCluster,
+        worker_protocol: Protocol = "raftd",
     ) -> None:
         super().__init__(data)
         self.protocol = protocol
+        self._worker_protocol = worker_protocol
         self._nodes = nodes
         self._create_cluster = create_cluster
 
@@ -43,7 +46,7 @@ class RaftdServer(Server):
         # A majority can elect a leader before the last node listens.
         wait_for(lambda: all(map(self.cluster.stats, self.cluster.nodes)), description="all nodes")
         self.tls = self.cluster.tls
-        variant = " with TLS" if self.tls else " over HTTP" if self.protocol == "http" else ""
+        variant = " with TLS" if self.tls else _VARIANTS[self._worker_protocol]
         size = f"{self._nodes} node{'s' if self._nodes > 1 else ''}"
         self.name = f"raftd{variant}, {size}"
         self.durability = f"synced to disk on {self._nodes // 2 + 1} of {size}"
@@ -59,9 +62,7 @@ class RaftdServer(Server):
             client.stats(tube)  # wait until the node accepts the next connection
 
     def find_worker_listeners(self) -> tuple[Protocol, list[tuple[str, int]]]:
-        if self.protocol == "beanstalkd":  # the line protocol has no prefetching
-            return "raftd", self._find_addresses("client")
-        return super().find_worker_listeners()
+        return self._worker_protocol, self._find_addresses(_LISTENERS[self._worker_protocol])
 
     def nodes_by_role(self) -> list[int]:
         """Wait for a leader and return the nodes, leader first."""
