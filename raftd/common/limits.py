@@ -250,7 +250,7 @@ MAX_FIND_LENGTH = 256
 MAX_SEARCHED_JOBS = 4_000
 MAX_SEARCHED_BYTES = 1 << 20
 MAX_FOUND_JOBS = 200
-#: A page sorts up to this many ids of one tube, in about 3 ms, instead of scanning all tubes.
+#: A page sorts up to this many ids of the searched tubes, in about 3 ms, to avoid a scan.
 MAX_SORTED_JOBS = 20_000
 
 #: Maximum number of schedules, from feature level 12 on and below it.

@@ -61,7 +61,7 @@ def _reserve_and_finish(connection: HTTPConnection, setup: Setup, size: int) -> 
 
 def _read_pages(connection: HTTPConnection, path: str) -> None:
     page = _request(connection, path)
-    while page.get("more") and "search" in path:
+    while "/v1/" in path and page["more"]:
         page = _request(connection, f"{path}&after={page['after']}")
 
 

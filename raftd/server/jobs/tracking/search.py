@@ -1,25 +1,25 @@
 """Searching for jobs in bounded pages.
 
 Each page scans the next jobs in id order, or the next records of a tube's history. A job that
-matches during the whole search is therefore found exactly once. A search of a small tube scans only
-the jobs of that tube, so that its cost does not depend on the size of the cluster.
+matches during the whole search is therefore found exactly once. A search that concerns few jobs
+scans only these (`tube_jobs.py`).
 """
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 from functools import cache
 from heapq import merge
 from typing import NamedTuple
 
-from raftd.common.limits import MAX_SEARCHED_BYTES, MAX_SEARCHED_JOBS, MAX_SORTED_JOBS
+from raftd.common.limits import MAX_SEARCHED_BYTES, MAX_SEARCHED_JOBS
 from raftd.protocol.schema.operations import Headers
 from raftd.protocol.schema.search import Search
 from raftd.server.jobs.auth.grants import Patterns
 from raftd.server.jobs.containers.job_records import JobRecord
 from raftd.server.jobs.model.job import Job, JobState, StoredBody
-from raftd.server.jobs.model.tube import ReadableIndex
 from raftd.server.jobs.state import Queue
 from raftd.server.jobs.tracking.error_kinds import classify, find_last_error
+from raftd.server.jobs.tracking.tube_jobs import Part, list_ids
 from raftd.server.jobs.workflows import parents_and_replacements
 
 #: The size with which the classification of an error counts toward `MAX_SEARCHED_BYTES`.
@@ -53,7 +53,12 @@ def select_jobs(
     is_empty = "*" not in search.tube and (tube is None or not tube.jobs)
     if is_hidden or (is_empty and not search.includes_dead_letters):
         return SearchPage([], after, is_done=True)
-    ids = _list_next_ids(queue, search, after)
+    start = after or (queue.last_id + 1 if search.is_newest_first else 0)
+    # Each page would check all tubes, unless the search has only one.
+    has_one_tube = "*" not in search.tube and not search.includes_dead_letters
+    is_listed = has_one_tube or len(queue.tubes) <= MAX_SEARCHED_JOBS
+    parts = _list_parts(queue, search, is_searched) if is_listed else None
+    ids = list_ids(queue, parts, start, MAX_SEARCHED_JOBS, search.is_newest_first)
     jobs: list[Job] = []
     searched_bytes = 0
     for id in ids:
@@ -74,30 +79,19 @@ def select_jobs(
     return SearchPage(jobs, ids[-1] if ids else after, len(ids) < MAX_SEARCHED_JOBS)
 
 
-def _list_next_ids(queue: Queue, search: Search, after: int) -> list[int]:
-    """Return the ids of the next jobs that can match, in the order of the search."""
-    if search.is_newest_first:
-        after = after or queue.last_id + 1
-    indexes = _find_indexes(queue, search)
-    if indexes is None or sum(map(len, indexes)) > MAX_SORTED_JOBS:
-        scan = queue.jobs.ids_before if search.is_newest_first else queue.jobs.ids_after
-        return scan(after, MAX_SEARCHED_JOBS)
-    if search.is_newest_first:
-        ids = [id for index in indexes for _, id in index if id < after]
-    else:
-        ids = [id for index in indexes for _, id in index if id > after]
-    return sorted(ids, reverse=search.is_newest_first)[:MAX_SEARCHED_JOBS]
-
-
-def _find_indexes(queue: Queue, search: Search) -> list[ReadableIndex] | None:
-    """Return indexes that hold all matching jobs, or None. A tube has none of its reserved jobs."""
-    tube = queue.tubes.get(search.tube)
-    if tube is None or search.includes_dead_letters:
-        return None
-    indexes = {"ready": tube.ready, "delayed": tube.delayed, "buried": tube.buried}
-    if search.state in indexes:
-        return [indexes[search.state]]
-    return None if tube.reserved else list(indexes.values())
+def _list_parts(queue: Queue, search: Search, is_searched: Callable[[str], bool]) -> Iterator[Part]:
+    """Yield the tubes and states that can hold a matching job."""
+    if search.includes_dead_letters:  # a dead letter can be in any tube
+        for tube in queue.tubes.values():
+            if tube.dead > tube.dead_buried:
+                yield tube, JobState
+            elif tube.dead or (tube.buried.count and is_searched(tube.name)):
+                yield tube, [JobState.BURIED]
+        return
+    states = [JobState[search.state.upper()]] if search.state else JobState
+    for name in filter(is_searched, queue.tubes) if "*" in search.tube else [search.tube]:
+        if (tube := queue.tubes[name]).jobs:
+            yield tube, states
 
 
 class RecordPage(NamedTuple):

@@ -24,6 +24,7 @@ from raftd.protocol.wire.validation import find_problem, find_search_problem
 from raftd.server.jobs.machine import StateMachine
 from raftd.server.jobs.model.job import Job, JobState, StoredBody
 from raftd.server.jobs.model.tube import Tube
+from raftd.server.jobs.tracking.tube_jobs import list_ids
 from raftd.server.listeners.native.reads import describe_job
 from raftd.server.listeners.native.search import find_jobs
 from raftd.server.web.http.problems import Rejected
@@ -150,14 +151,14 @@ def _select_jobs(
     """Return the jobs on the page, and the position after which the next page starts, if any.
 
     Jobs are in the order in which they will leave their state, except that groups take turns and
-    can be blocked. Reserved jobs are sorted by id. They are not in a queue, so each call scans part
+    can be blocked. Reserved jobs are sorted by id. They are not in a queue, so a call may scan part
     of the job table, and a page can be empty even if more pages follow. The same applies to the
     jobs that wait for a retry, which include the `retries` of frameworks.
     """
     first, id = page.position
     end = None
     if page.state == "reserved":
-        ids = machine.jobs.ids_after(id, MAX_COUNTED_JOBS)
+        ids = list_ids(machine, [(tube, [JobState.RESERVED])], id, MAX_COUNTED_JOBS)
         jobs = [machine.jobs[id] for id in ids]
         found = [(0, job.id) for job in jobs if job.tube is tube and job.state is JobState.RESERVED]
         has_all = id == 0 and len(found) == tube.reserved

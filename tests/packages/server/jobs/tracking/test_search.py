@@ -12,8 +12,9 @@ from tests.packages.server.jobs.tracking.harness import HEADERS, Tracked
 TUBES = ("mail", "dead", "other")
 
 
-@pytest.fixture(scope="module")
-def queue():
+@pytest.fixture(scope="module", params=["scanned", "beside a backlog"])
+def queue(request):
+    """A search must find all jobs in one page, even if that could not scan the backlog."""
     queue = Tracked(mail=Policy(dead_letter="dead"))
     queue.request(o.DeadLetter([(queue.add("reserved"), 0)], "KeyError: 'subject'"))
     queue.request(o.Bury([(queue.add("reserved"), 0)], None, "Timeout"))
@@ -21,6 +22,8 @@ def queue():
     queue.add("delayed", headers=(("tenant", "18"),))
     queue.put(body="Grüße an ZOË".encode())
     queue.add(tube="other", headers=HEADERS)
+    for _ in range(0 if request.param == "scanned" else MAX_SEARCHED_JOBS // 1_000):
+        queue.add(tube="backlog", count=1_000)
     return queue
 
 
@@ -59,6 +62,20 @@ def test_a_job_must_meet_all_conditions(queue, search, ids):
     assert find(queue, search) == ids
 
 
+def test_the_newest_job_can_come_first(queue):
+    search = Search("mail", is_newest_first=True)
+    assert find(queue, search) == [5, 4, 3, 2]
+    assert [job.id for job in select_jobs(queue.machine, search, TUBES, 4, 9).jobs] == [3, 2]
+
+
+def test_a_reserved_job_is_found_without_its_session():
+    queue = Tracked()
+    queue.add(tube="other", count=100)
+    id = queue.add("reserved")
+    queue.request(o.End(True))
+    assert find(queue, Search("mail", "reserved")) == [id]
+
+
 def test_unreadable_tubes_are_not_revealed(queue):
     assert find(queue, Search("mail", "dead"), ["mail"]) == []
     assert find(queue, Search("dead", origin="mail"), ["dead"]) == []
@@ -80,21 +97,8 @@ def test_text_is_found_in_a_binary_body():
     assert [body_contains(body, text) for text in ("ZO", "zoë", "é")] == [True, True, False]
 
 
-@pytest.mark.parametrize("is_newest_first", [False, True])
-def test_a_search_of_a_small_tube_does_not_scan_other_tubes(is_newest_first):
-    queue, ids = Tracked(), []
-    for state in "buried", "delayed", "ready":
-        ids.append(queue.add(state))
-        for _ in range(MAX_SEARCHED_JOBS // 1_000):
-            queue.add(tube="other", count=1_000)
-    search = Search("mail", is_newest_first=is_newest_first)
-    assert find(queue, search) == sorted(ids, reverse=is_newest_first)
-    queue.reserve()
-    assert find(queue, Search("mail", "buried")) == ids[:1]
-
-
 def test_a_step_is_limited_in_scanned_and_found_jobs(monkeypatch):
-    monkeypatch.setattr("raftd.server.jobs.tracking.search.MAX_SORTED_JOBS", 2)
+    monkeypatch.setattr("raftd.server.jobs.tracking.tube_jobs.MAX_SORTED_JOBS", 2)
     queue = Tracked()
     for _ in range(MAX_SEARCHED_JOBS // 1_000):
         queue.add(tube="other", count=1_000)
