@@ -1,7 +1,7 @@
 """Calls that reserve, finish and read jobs. Times are in seconds."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from sys import intern
+from operator import itemgetter
 from typing import Any, get_args
 
 import msgspec
@@ -45,12 +45,13 @@ _RENAMED_FIELDS = {
     "started_ms": "started_time",
     "finished_ms": "finished_time",
 }
-#: For each field of `w.JobInfo`, its name in `JobInfo`, and whether it is a time. msgspec finds an
-#: interned name much faster.
-_JOB_FIELDS = [
-    (intern(_RENAMED_FIELDS.get(name, name.removesuffix("_ms"))), name.endswith("_ms"))
-    for name in w.JobInfo.__struct_fields__
+_JOB_NAMES = [
+    _RENAMED_FIELDS.get(name, name.removesuffix("_ms")) for name in w.JobInfo.__struct_fields__
 ]
+#: Return the values of a `w.JobInfo` in the order of the fields of `JobInfo`.
+_reorder = itemgetter(*map(_JOB_NAMES.index, JobInfo.__struct_fields__))
+#: The positions of the times in a `w.JobInfo`.
+_TIMES = [at for at, name in enumerate(w.JobInfo.__struct_fields__) if name.endswith("_ms")]
 
 
 class _NoDelay(int):
@@ -317,16 +318,14 @@ def _to_info(reply: w.JobFound) -> JobInfo | None:
 
 def _convert_job(job: w.JobInfo) -> JobInfo:
     """Convert a job from the protocol, matching the fields by name."""
-    values = zip(_JOB_FIELDS, msgspec.structs.astuple(job), strict=True)
-    fields: dict[str, Any] = {
-        name: _to_seconds(value) if is_time else value for (name, is_time), value in values
-    }
+    values: list[Any] = list(msgspec.structs.astuple(job))
+    for position in _TIMES:
+        if values[position] is not None:
+            values[position] /= 1000
     return msgspec.structs.replace(
-        JobInfo(**fields),
-        size=job.size_bytes,
+        JobInfo(*_reorder(values)),
         headers=dict(job.headers),
         time_limit=job.time_limit_ms / 1000 or None,
-        ttl=None if job.ttl_ms is None else job.ttl_ms / 1000,
         failed_attempts=tuple(
             FailedAttempt(attempt.ago_ms / 1000, attempt.worker, attempt.error)
             for attempt in job.failed_attempts
