@@ -14,14 +14,16 @@ can overtake such puts, so a flush and the close of a parent wait for the replie
 
 from abc import abstractmethod
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from copy import copy
 from functools import partial
-from itertools import count
+from itertools import count, islice, takewhile
 from math import ceil, inf
 from random import Random
 
 import msgspec
 
+from raftd.client.core import merged_puts
 from raftd.client.core.connection import Dial, Link, NodeTooOld, log
 from raftd.client.core.leader_search import LeaderWatch
 from raftd.client.core.leader_shortcut import Shortcut
@@ -120,6 +122,14 @@ class _PendingOperation(msgspec.Struct, eq=False):
     wait_until_s: float = inf
     #: Sends the actual operation if `operation` only keeps its place in the queue.
     send: Callable[[float], None] | None = None
+    #: The operations of which a merged put consists.
+    parts: Sequence[_PendingOperation] = ()
+    can_merge: bool = False
+
+    def can_join(self, first: _PendingOperation) -> bool:
+        """Return whether the operation can share the timeout of the `first` in a merged put."""
+        is_as_late = first.deadline_s <= self.deadline_s <= first.deadline_s + _TICK_S
+        return self.can_merge and is_as_late and self.restart_s == first.restart_s
 
     def shorten_wait(self, now_s: float) -> None:
         """Deduct the time since the first call of this method from the timeout of a reserve."""
@@ -173,6 +183,17 @@ class _PendingRead(msgspec.Struct):
     restart_s: float
 
 
+def _settle_parts(parts: Sequence[_PendingOperation], reply: object) -> None:
+    """Give each part of a merged put its own id, or the common error."""
+    for offset, part in enumerate(parts):
+        if part.is_abandoned:
+            continue
+        if isinstance(reply, r.InsertedMany):
+            part.done(r.InsertedMany(reply.first + offset, 1, False))
+        else:
+            part.done(copy(reply))  # each caller adds its own traceback
+
+
 def _measure_largest_job(operation: operations.Operation) -> int:
     """Return the size in bytes of the largest body in a put or a result record, otherwise 0."""
     if isinstance(operation, operations.Put):
@@ -219,6 +240,7 @@ class Requests(metaclass=Slotted):
         self._unsent: deque[_PendingOperation] = deque()
         #: Operations in flight by id, except blocking reserves, which are in `_waiting`.
         self._in_flight: OrderedDict[int, _PendingOperation] = OrderedDict()
+        self._merged_id = 0  # of the last merged put
         self._waiting: dict[int, _PendingOperation] = {}
         self._is_reserve_limit_logged = False
         self._reads: dict[int, _PendingRead] = {}
@@ -375,6 +397,9 @@ class Requests(metaclass=Slotted):
                 self._requeue(pending)
                 self._link.request_members(now_s)
                 return True
+            if pending.parts and not isinstance(reply, r.InsertedMany):
+                self._requeue(pending)
+                return True
             if isinstance(reply, r.Jobs) and isinstance(pending.operation, operations.Reserve):
                 self._jobs_reserved(reply.jobs, now_s)
             elif isinstance(reply, r.InsertedMany):
@@ -396,6 +421,12 @@ class Requests(metaclass=Slotted):
 
     def _requeue(self, pending: _PendingOperation) -> None:
         """Queue a sent operation again, in call order. This session must not have applied it."""
+        if pending.parts:
+            for part in reversed(pending.parts):
+                part.tried, part.deadline_s = pending.tried, pending.deadline_s
+                if not part.is_abandoned:
+                    self._requeue(part)
+            return
         pending.was_sent = pending.is_repeated
         later = (index for index, other in enumerate(self._unsent) if other.order > pending.order)
         self._unsent.insert(next(later, len(self._unsent)), pending)
@@ -597,6 +628,7 @@ class Requests(metaclass=Slotted):
         self._enqueue(operation, done, deadline_s)
         pending = self._unsent[-1]
         pending.run_at_ms, pending.restart_s, pending.is_submitted = run_at_ms, restart_s, True
+        pending.can_merge = type(operation) is operations.Put and run_at_ms is None
         self._send(now_s)
 
     def read(
@@ -642,6 +674,8 @@ class Requests(metaclass=Slotted):
         for pending in self._sent:
             if pending.done is done:
                 self._abandon(pending)
+            for part in pending.parts:
+                part.is_abandoned |= part.done is done
         self._send(now_s)
 
     def abandon(self) -> None:
@@ -718,7 +752,12 @@ class Requests(metaclass=Slotted):
                 break
             if self._in_flight and self._unsent[0].follows_puts and self._has_puts_in_flight:
                 break
+            if (merged := self._in_flight.get(self._merged_id)) and not merged.is_abandoned:
+                break
+            if len(self._unsent) >= _MAX_IN_FLIGHT and self._unsent[0].can_merge:
+                self._merge_first_puts()
             pending = self._unsent.popleft()
+            pending.can_merge = False
             if pending.can_wait and len(self._waiting) >= MAX_WAITING_RESERVES:
                 pending.shorten_wait(now_s)
                 if pending.can_wait:
@@ -737,6 +776,22 @@ class Requests(metaclass=Slotted):
             self._log_reserve_limit()
         for done, refusal in rejected:
             done(refusal)
+
+    def _merge_first_puts(self) -> None:
+        """Replace the first queued puts with one, unless a round trip could carry more unmerged."""
+        first = self._unsent[0]
+        joining = takewhile(lambda pending: pending.can_join(first), self._unsent)
+        run = merged_puts.take_run((each.operation for each in joining), self._max_job_bytes)
+        parts = list(islice(self._unsent, len(run)))
+        for part in parts:
+            part.can_merge = False
+        if len(parts) >= _MAX_IN_FLIGHT:
+            for _ in parts:
+                self._unsent.popleft()
+            merged = msgspec.structs.replace(first, operation=merged_puts.merge(run), parts=parts)
+            merged.done = partial(_settle_parts, parts)
+            merged.deadline_s = max(part.deadline_s for part in parts)
+            self._unsent.appendleft(merged)
 
     def _log_reserve_limit(self) -> None:
         if not self._is_reserve_limit_logged:
@@ -779,6 +834,8 @@ class Requests(metaclass=Slotted):
         except (ValueError, TypeError, OverflowError, FrameError) as error:
             raise Refused(f"invalid request: {error}") from None
         pending.was_sent = True
+        if pending.parts:
+            self._merged_id = pending.id
         (self._waiting if pending.can_wait else self._in_flight)[pending.id] = pending
 
     def _find_result_error(self, result: bytes) -> TooLarge | None:
