@@ -1,7 +1,12 @@
 """The command. Each figure includes the start of its process."""
 
 import json
+from collections.abc import Iterable
+from itertools import batched
 
+from raftd.client import RaftdError, internal
+from raftd.client.calls import puts, schedules
+from raftd.client.calls.base import Call
 from tools.measure_interfaces.setup import Row, Setup, Way
 
 _EXPORTED_JOBS = 20_000
@@ -9,21 +14,24 @@ _PUT = "import plain; plain.put_many({})"
 _FIND = "import plain; list(plain.queue.find('orders'))"
 
 
-def add_tubes(setup: Setup, tubes: int, jobs: int) -> None:
-    """Spread jobs over the tubes `set-TUBES.NUMBER`."""
-    for number in range(tubes):
-        setup.fill(f"set-{tubes}.{number}", jobs // tubes)
+def _call_all(setup: Setup, calls: Iterable[Call[object]]) -> None:
+    for outcome in internal.call_all([(setup.queue, call) for call in calls]):
+        if isinstance(outcome, RaftdError):
+            raise outcome
 
 
-def _add_idle_tubes(setup: Setup, count: int) -> None:
-    for number in range(count):
-        setup.queue.put(f"tube-{number}", "")
+def add_tubes(setup: Setup, tubes: int, jobs: int = 0) -> None:
+    """Spread jobs over the tubes `set-TUBES.NUMBER`. Each has at least one."""
+    orders = setup.list_orders(max(1, jobs // tubes))
+    batches = list(batched((json.dumps(each).encode() for each in orders), 1_000, strict=False))
+    names = (f"set-{tubes}.{number}" for number in range(tubes))
+    _call_all(setup, (puts.put(name, list(each), {}) for name in names for each in batches))
 
 
 def _add_schedules(setup: Setup, count: int) -> None:
-    for number in range(count):
-        times = {"cron": f"{number % 60} 3 29 2 *", "zone": "Europe/Berlin"}
-        setup.queue.set_schedule(f"report-{number}", {"tube": "reports", "body": "", **times})
+    common = {"tube": "reports", "body": "", "zone": "Europe/Berlin"}
+    plans = {f"report-{n}": {"cron": f"{n % 60} {n % 24} 1 * *", **common} for n in range(count)}
+    _call_all(setup, (schedules.set_schedule(name, plan, None) for name, plan in plans.items()))
 
 
 def _add_jobs(setup: Setup, count: int) -> None:
@@ -70,7 +78,7 @@ def _write_lines(setup: Setup, size: int) -> None:
 _PUT_MANY = _after(_write_lines, "-c", _PUT)
 ROWS = [
     Row("command.export", _export, "one tube", lambda setup, _: _export(setup, 1), 50, "tubes", 2),
-    _compare_table("tubes", _add_idle_tubes, "tubes", 200),
+    _compare_table("tubes", add_tubes, "tubes", 200),
     _compare_table("schedules", _add_schedules, "schedule list", 1_000),
     _compare_table("jobs", _add_jobs, "jobs orders --limit {}", 500),
     Row(
