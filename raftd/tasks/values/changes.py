@@ -7,12 +7,12 @@ or `Any`, equality settles it, and a class compares all such fields in one opera
 import marshal
 from collections.abc import Callable, Iterator, Mapping, MappingView, Sequence, Set
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import cache, partial
 from itertools import cycle
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from pathlib import PurePath
 from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin
@@ -31,6 +31,7 @@ _PLAIN = *_SCALARS, list, tuple, set, frozenset, dict, Any, object, Literal, Uni
 _TEXTS = str, bytes, bytearray
 #: The collections that can stand for each other.
 _ALIKE = {list, tuple}, {set, frozenset}
+_GET_SET_FIELDS = attrgetter("__pydantic_fields_set__")
 _LOST_KEY = "would lose its key {!r}; annotate it, or leave it out"
 _OTHER_CONTENT = (
     "would arrive with other content; validate it again before you send it, or remove the "
@@ -87,7 +88,7 @@ class Comparison:
         """Return the comparison for the member of the annotation that arrives as `cls`."""
         kind = next((kind for base, kind in self._members.items() if _admits(base, cls)), Any)
         if _is_record(cls):
-            return _Record(cls, kind if get_origin(kind) is cls else cls, self.describe).compare
+            return _Record(cls, kind if get_origin(kind) is cls else cls, self.describe)
         arguments = [find_comparison(each) for each in get_args(kind) if each is not ...]
         fields = {name: find_comparison(each) for name, each in list_field_types(kind).items()}
         anything = find_comparison(Any)
@@ -100,6 +101,10 @@ class Comparison:
         return partial(self._compare_scalars, kind)
 
     def _compare_scalars(self, kind: Any, sent: Any, received: Any) -> str | None:
+        if kind is type(sent) is type(received) is datetime:
+            is_utc_or_naive = sent.tzinfo is received.tzinfo and sent.tzinfo in (UTC, None)
+            if is_utc_or_naive and sent == received:
+                return None
         old, new = to_python(sent), to_python(received)
         if isinstance(old, datetime) and isinstance(new, datetime):
             # In the hour that repeats, times in two zones are never equal.
@@ -120,6 +125,9 @@ class Comparison:
     def _compare_collections(
         self, base: Any, parts: list[Comparison], sent: Any, received: Any
     ) -> Any:
+        is_list = type(sent) is type(received) is list and len(parts) == 1
+        if is_list and parts[0]._has_same_records(sent, received):
+            return None
         if isinstance(sent := to_python(sent), Iterator):  # writing has consumed it
             raise Change("is an iterator, which can be read only once", "list")
         items, found = traits.list_items(received), list[Any]()
@@ -139,6 +147,14 @@ class Comparison:
         except Change as change:
             raise change.prepend(f"[{len(found)}]", "list[{}]") from None
         return traits.to_runs(found)
+
+    def _has_same_records(self, sent: list[Any], received: list[Any]) -> bool:
+        """Return True if two lists of this annotation have equal records without traits."""
+        classes = {*map(type, sent), *map(type, received)}
+        if len(classes) != 1 or not classes <= self._members.keys():
+            return False
+        method = self._find_method(*classes)
+        return type(method) is _Record and method.are_same(sent, received)
 
     def _compare_mappings(
         self, keys: Comparison, values: Callable[[Any], Comparison], sent: Any, received: Any
@@ -212,8 +228,23 @@ class _Record:
         plain = types.keys() - self._others
         self._get_plain = itemgetter(*plain) if plain else bool
         self._read: Any = vars if self._is_model and not hidden else partial(read_fields, types)
+        # A model's attribute can load a row from the database, so read only its dictionary.
+        self._get_all: Any = attrgetter(*types) if types and not self._is_model else None
 
-    def compare(self, sent: Any, received: Any) -> Any:
+    def are_same(self, sent: list[Any], received: list[Any]) -> bool:
+        """Compare lists of this class without a call for each item. False proves nothing."""
+        if self._others:
+            return False
+        with suppress(Exception):  # a field is missing, or cannot be compared
+            return bool(self._list_values(sent) == self._list_values(received))
+        return False
+
+    def _list_values(self, records: list[Any]) -> list[Any]:
+        if self._get_all is not None:
+            return list(map(self._get_all, records))
+        return [*map(self._get_plain, map(self._read, records)), *map(_GET_SET_FIELDS, records)]
+
+    def __call__(self, sent: Any, received: Any) -> Any:
         if type(sent) is not self._cls and _find_generic(type(sent)) is not self._generic:
             if isinstance(sent, Mapping):
                 return self._compare_input(sent, received)

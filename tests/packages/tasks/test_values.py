@@ -1,8 +1,10 @@
 """A value arrives as a direct call would pass it, or its sender gets an error with the remedy."""
 
+import cProfile
 import dataclasses
 import logging
 import math
+import pstats
 import re
 import threading
 from collections import Counter, defaultdict, deque, namedtuple
@@ -427,3 +429,16 @@ def test_models_cost_at_most_twice_what_pydantic_needs_to_write_and_read_them():
     rounds = [[timeit(call, timer=process_time, number=20) for call in calls] for _ in range(50)]
     ours, theirs = map(min, zip(*rounds, strict=True))
     assert ours <= 2 * theirs
+
+
+@pytest.mark.parametrize("base", [BaseModel, msgspec.Struct])
+def test_a_list_of_flat_records_is_compared_without_a_call_for_each(base):
+    class Line(base):
+        name: str
+        price: Decimal
+
+    encode, lines = Converter(list[Line]).encode, [Line(name="tea", price=Decimal(4))] * 1_000
+    encode(lines)
+    with cProfile.Profile() as profile:
+        encode(lines)
+    assert pstats.Stats(profile).total_calls < 100
