@@ -8,6 +8,7 @@ buried or delayed job could thus keep 300 KB, which the memory limit does not co
 therefore replaced with a copy when most of it is unused, and removed when it becomes empty.
 """
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, MutableMapping
 from itertools import chain
 from typing import Any
@@ -112,7 +113,8 @@ class IdTable[T](MutableMapping[int, T]):
         """Return up to `max_ids` ids less than `id`, the greatest first. This scans whole pages."""
         found: list[int] = []
         for number in sorted((n for n in self._pages if n <= id // _PAGE_IDS), reverse=True):
-            found += sorted((job_id for job_id in self._pages[number] if job_id < id), reverse=True)
+            ids = sorted(self._pages[number])
+            found += reversed(ids[: bisect_left(ids, id)])
             if len(found) >= max_ids:
                 break
         return found[:max_ids]
@@ -121,7 +123,8 @@ class IdTable[T](MutableMapping[int, T]):
         """Return up to `max_ids` ids greater than `id`, in order. This scans whole pages."""
         found: list[int] = []
         for number in sorted(number for number in self._pages if number >= (id + 1) // _PAGE_IDS):
-            found += sorted(job_id for job_id in self._pages[number] if job_id > id)
+            ids = sorted(self._pages[number])
+            found += ids[bisect_right(ids, id) :]
             if len(found) >= max_ids:
                 break
         return found[:max_ids]
