@@ -132,7 +132,7 @@ MAX_JOBS_PER_PUT = 1_000
 MAX_TUBES_PER_REQUEST = 100
 
 #: Maximum number of tubes in a subscription. Even with the longest names, it has less than 1 MiB.
-#: With more than `MAX_TUBES_PER_REQUEST`, it has a tube set (`server/jobs/sessions/tube_sets.py`).
+#: A subscription to many tubes has a tube set (`server/jobs/sessions/tube_sets.py`).
 MAX_SUBSCRIBED_TUBES = 5_000
 #: Maximum total for the tube sets of a session. A worker can subscribe to all its tubes twice.
 MAX_SESSION_SET_TUBES = 2 * MAX_SUBSCRIBED_TUBES

@@ -315,7 +315,7 @@ def _measure(model: Model) -> int:
     stored += sum(900 + count_plan_bytes(row["plan"]) for row in model.schedules.values())
     watches = sum(len(row["watched"]) for row in [*model.sessions.values(), *model.closing])
     watches += sum(len(wait["tubes"]) for wait in model.client_waits())
-    other += 400 * sum(len(tube_set["tubes"]) for tube_set in model.tube_sets.values())
+    other += 500 * sum(len(tube_set["tubes"]) for tube_set in model.tube_sets.values())
     other += 1_100 * len(model.clients) + 600 * len(model.sessions) + 100 * watches
     other += count_error_bytes(model.errors) * is_old
     for user in model.users.values():

@@ -560,7 +560,7 @@ def _subscribe(
         or sum(wait["subscription"] for wait in session["waits"]) >= _MAX_SUBSCRIPTIONS
     ):
         return [TOO_MANY]
-    shared = list(dict.fromkeys(tubes)) if len(tubes) > tube_sets.MAX_OWN_TUBES else []
+    shared = list(dict.fromkeys(tubes)) if tube_sets.needs_set(model, tubes, takes_turns) else []
     watched = sum(len(wait["set"]["tubes"]) for wait in session["waits"] if wait["set"])
     if watched + len(shared) > tube_sets.MAX_SESSION_TUBES:
         return [TOO_MANY]

@@ -15,14 +15,17 @@ from typing import Any
 
 from raftd.lab.sim.model import groups, reachability
 
-#: A subscription that lists more tubes than this has a set.
-MAX_OWN_TUBES = 100
+_LEVEL = 13
 MAX_SESSION_TUBES = 10_000
 LINE = ""  # no tube has this name
 
 Model = Any  # avoids a circular import
 TubeSet = dict[str, Any]
 Wait = dict[str, Any]
+
+
+def needs_set(model: Model, tubes: list[str], takes_turns: bool) -> bool:
+    return bool(model.level >= _LEVEL and len(tubes) > (16 if takes_turns else 100))
 
 
 def find_or_create(model: Model, names: list[str], takes_turns: bool) -> TubeSet:

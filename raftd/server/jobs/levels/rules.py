@@ -149,6 +149,8 @@ class Rules(Struct, frozen=True):
     counts_drafts: Annotated[bool, Since(13)]
     #: Children, results and keys remember the headers and ancestors by which an erasure finds them.
     keeps_lineages: Annotated[bool, Since(13)]
+    #: Subscriptions to many tubes share a tube set.
+    shares_tubes: Annotated[bool, Since(13)]
 
 
 @cache

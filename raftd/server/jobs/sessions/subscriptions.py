@@ -10,7 +10,6 @@ from collections import deque
 from raftd.common.limits import (
     MAX_CREDIT,
     MAX_DELIVERED_BYTES,
-    MAX_TUBES_PER_REQUEST,
     MAX_WAITING_RESERVES,
 )
 from raftd.protocol.schema import operations as o
@@ -20,7 +19,7 @@ from raftd.server.jobs import reservations
 from raftd.server.jobs.containers.timers import Kind
 from raftd.server.jobs.model.session import ClientSession, ConnectionSession, Wait
 from raftd.server.jobs.policies import tube_expiry
-from raftd.server.jobs.sessions import clients, connections, runs, waits
+from raftd.server.jobs.sessions import clients, connections, runs, tube_sets, waits
 from raftd.server.jobs.state import Queue
 from raftd.server.jobs.workflows import turns
 
@@ -85,10 +84,11 @@ def subscribe(
         or sum(wait.is_subscription for wait in session.waits.values()) >= MAX_SUBSCRIPTIONS
     ):
         return r.TooMany()
-    if len(tubes := subscribe.tubes) > MAX_TUBES_PER_REQUEST:
+    if tube_sets.needs_set(queue, subscribe):
         wait = waits.open_wait_with_set(queue, session, subscribe)
     else:
-        wait = waits.open_wait(queue, session, session.last_id, tubes, subscribe.credit, True)
+        tubes, credit = subscribe.tubes, subscribe.credit
+        wait = waits.open_wait(queue, session, session.last_id, tubes, credit, True)
     if wait is None:
         return r.TooMany()
     _set_concurrency(queue, wait, subscribe.concurrency)

@@ -1,7 +1,7 @@
-"""Tube sets: the tubes of the subscriptions that have more than `MAX_TUBES_PER_REQUEST`.
+"""Tube sets: the tubes of the subscriptions that have many of them.
 
 Any other wait joins the `waiters` of each of its tubes when it has credit, and leaves them with its
-last job. That is too slow for hundreds of tubes. Subscriptions to the same tubes therefore share a
+last job. That is slow with dozens of tubes. Subscriptions to the same tubes therefore share a
 `TubeSet`, and join only its `waiters`. The set takes one place among the waiters of each tube.
 
 The set stays there while none of its subscriptions waits, and so learns of new jobs: `dispatch`
@@ -13,12 +13,23 @@ The rank of a tube with groups or retries, or that gives way, also depends on th
 tubes. Such a tube remains in `changed` for as long as it has a job to deliver.
 """
 
+from raftd.common.limits import MAX_TUBES_PER_REQUEST
+from raftd.protocol.schema.operations import Subscribe
 from raftd.server.jobs.model.job import Job
 from raftd.server.jobs.model.session import Rank, TubeSet
 from raftd.server.jobs.model.tube import Tube
 from raftd.server.jobs.policies import tube_expiry
 from raftd.server.jobs.state import Queue
 from raftd.server.jobs.workflows import turns
+
+#: A subscription with more tubes than this, which take turns, has a set. The limit is higher for
+#: the listed order, in which a client can subscribe again for each job to rotate the list.
+_MAX_OWN_TUBES = 16
+
+
+def needs_set(queue: Queue, subscribe: Subscribe) -> bool:
+    max_tubes = _MAX_OWN_TUBES if subscribe.takes_turns else MAX_TUBES_PER_REQUEST
+    return len(subscribe.tubes) > max_tubes and queue.rules.shares_tubes
 
 
 def find_or_create(queue: Queue, names: list[str], takes_turns: bool) -> TubeSet:

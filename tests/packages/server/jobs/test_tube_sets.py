@@ -1,4 +1,4 @@
-"""Subscriptions to more than 100 tubes, which share tube sets (I88)."""
+"""Subscriptions to many tubes, which share tube sets (I88)."""
 
 from random import Random
 
@@ -42,6 +42,18 @@ def test_more_than_100_tubes_require_level_13():
     assert [bool(find_problem(each)) for each in subscribes] == [False, False, False, True]
 
 
+@pytest.mark.parametrize(
+    ("level", "count", "takes_turns", "sets"),
+    [(12, 100, True, 0), (13, 16, True, 0), (13, 17, True, 1), (13, 100, False, 0)],
+)
+def test_subscriptions_that_have_a_set(level, count, takes_turns, sets):
+    queue = Policies()
+    queue.machine.level = level
+    queue.request(o.Subscribe(name_tubes(count), 1, takes_turns=takes_turns))
+    queue.restarted()
+    assert len(queue.machine.clients.tube_sets) == sets
+
+
 def test_session_can_subscribe_twice_to_the_maximum():
     queue, subscribe = Policies(), o.Subscribe(name_tubes(MAX_SUBSCRIBED_TUBES), 0)
     replies = [queue.request(subscribe) for _ in range(3)]
@@ -65,7 +77,7 @@ def test_cost_of_a_job_is_independent_of_the_number_of_tubes(has_backlog, monkey
         assert queue.machine.counts.reserved == 50 + has_backlog
         return queue.machine.work_units - before, len(examined)
 
-    assert measure(101) == measure(2_000)
+    assert measure(50) == measure(2_000)
 
 
 def test_workers_share_the_state_of_their_tubes():
