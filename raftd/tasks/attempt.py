@@ -95,8 +95,8 @@ class RunningTask(Block):
     @property
     def is_in_transaction(self) -> bool:
         """Whether the task or its middleware has opened an `atomic` block of Django."""
-        blocks = (block for each in find_transactions() for block in each.atomic_blocks)
-        return any(block not in self._outer_blocks for block in blocks)
+        blocks = [block for each in find_transactions() for block in each.atomic_blocks]
+        return bool(blocks) and any(block not in self._outer_blocks for block in blocks)
 
     def add(self, puts: list[Put]) -> None:
         """Raises DeadLetter if there are too many successors, as there would be in each attempt."""

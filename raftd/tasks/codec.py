@@ -66,7 +66,7 @@ def find_result_converter(function: Callable[..., object]) -> Converter:
     owner = getattr(function, "__self__", None)
     if not isinstance(unbound := getattr(function, "__func__", function), FunctionType):
         return _resolve_result(function)
-    known = _result_converters.setdefault(unbound, {})
+    known = _result_converters.get(unbound) or _result_converters.setdefault(unbound, {})
     if (cls := owner if isinstance(owner, type) else type(owner)) not in known:
         known[cls] = _resolve_result(function)
     return known[cls]

@@ -11,7 +11,6 @@ From the outside in, a job passes through these layers:
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NoReturn
@@ -23,6 +22,7 @@ from raftd.client.verdicts import VERDICTS
 from raftd.tasks.attempt import FailureInfo, RunningTask, find_running_task
 from raftd.tasks.clients import SharedClients
 from raftd.tasks.codec import CallCodec
+from raftd.tasks.context_variables import reset_variable
 from raftd.tasks.middleware import Middleware, wrap
 from raftd.tasks.workflows.branches import Branches, scope
 from raftd.tasks.workflows.errors import Halted
@@ -171,8 +171,7 @@ class TaskHandler:
             raised = error
         finally:
             _watch_puts(None)
-            with suppress(ValueError):  # the garbage collector closes a task in another context
-                scope.reset(outer)
+            reset_variable(outer)
         if task.workflow is not None:
             task.pause = await task.workflow.conclude(raised)
         return self._encode_result(task, value)

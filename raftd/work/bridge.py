@@ -6,14 +6,13 @@ reserved while a function blocks the event loop.
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from typing import Any, cast
 
 from raftd.client import internal
 from raftd.client.asynchronous import AsyncClient, AsyncJob
-from raftd.client.blocking import Job
+from raftd.client.blocking import Client, Job
 from raftd.client.calls.base import Call
 from raftd.client.core.reservations import notify
 from raftd.common.errors import RaftdError
@@ -73,16 +72,41 @@ class BridgedJob(AsyncJob):
         client = internal.find_client(self._job)
         if call.is_background:
             return internal.call(client, call)
-        reply: Future[object] = Future()
-        reply.set_running_or_notify_cancel()  # so that it receives a late reply as well
-        internal.submit(client, call, done := reply.set_result)
+        loop = asyncio.get_running_loop()
+        arrival: asyncio.Future[None] = loop.create_future()  # much faster than `wrap_future`
+        replies: list[object] = []
+        is_abandoned = False
+
+        def done(reply: object) -> None:
+            replies.append(reply)
+            if is_abandoned:
+                _discard(client, call, replies)
+            try:
+                loop.call_soon_threadsafe(_end_wait, arrival)
+            except RuntimeError:  # the loop is closed
+                return
+
+        internal.submit(client, call, done)
         try:
-            return call.parse(await asyncio.wrap_future(reply))
+            await arrival
         except asyncio.CancelledError:
-            reply.add_done_callback(lambda _: internal.discard_reply(client, call, reply.result()))
+            is_abandoned = True
+            _discard(client, call, replies)
             internal.cancel(client, done)
             call.interrupted()
             raise
+        return call.parse(replies[0])
+
+
+def _end_wait(arrival: asyncio.Future[None]) -> None:
+    if not arrival.cancelled():
+        arrival.set_result(None)
+
+
+def _discard(client: Client, call: Call[object], replies: list[object]) -> None:
+    """Discard the reply to a cancelled call, unless it is pending or another thread has done so."""
+    with suppress(IndexError):
+        internal.discard_reply(client, call, replies.pop())
 
 
 def _notify_in_loop(

@@ -34,7 +34,10 @@ def write(
     run_s: float = 0,
     is_kept: bool = False,
 ) -> Call[Checkpointed]:
-    """Store a value or put a child for a reserved job. The call raises StaleToken or TooLarge."""
+    """Store a value or put a child for a reserved job. The call raises StaleToken or TooLarge.
+
+    Only the node validates a value's checkpoint, because its step has already checked the name.
+    """
     body, child = (value, None) if isinstance(value, bytes) else (b"", to_puts([value])[0])
     checkpoint = operations.Checkpoint(
         job, name, body, child, resets_attempts, round(run_s * 1000), is_kept=is_kept
@@ -49,7 +52,9 @@ def write(
             size_bytes = len(value if isinstance(value, bytes) else value.body)
             raise TooLarge(f"the value of {size_bytes:,} bytes {_TOO_LARGE}")
 
-    call: Call[Checkpointed] = Call(checkpoint, Checkpointed, lambda reply: reply, reject)
+    call: Call[Checkpointed] = Call(
+        checkpoint, Checkpointed, lambda reply: reply, reject, is_checked=child is None
+    )
     return call if child is None else trace_put(call)
 
 

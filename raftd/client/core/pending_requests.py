@@ -70,11 +70,11 @@ _UPGRADE_NEEDED = "not all nodes support this operation yet; upgrade all nodes"
 _DELETES = (operations.Delete, operations.DeleteAndPut)
 _OUTCOMES = (*_DELETES, operations.Fail, operations.Bury, operations.DeadLetter)
 #: The operations on reservations and subscriptions, which end with their session anyway.
-_OF_THE_SESSION = (
+_OF_THE_SESSION = {
     *(*_OUTCOMES, operations.Release, operations.Touch, operations.StartJobs),
     *(operations.ReportProgress, operations.Subscribe, operations.Flow, operations.StopReserving),
     operations.End,
-)
+}
 #: An operation without an effect, whose reply shows that all earlier operations have ended.
 FLUSH = operations.Touch([(0, 0)])
 
@@ -165,7 +165,7 @@ class _PendingOperation(msgspec.Struct, eq=False):
         """Whether it is safe to apply the operation again in a new session."""
         if isinstance(self.operation, operations.Put):
             return bool(self.operation.key)
-        return isinstance(self.operation, operations.Reserve | operations.Declare)
+        return isinstance(self.operation, (operations.Reserve, operations.Declare))
 
     @property
     def needs_live_session(self) -> bool:

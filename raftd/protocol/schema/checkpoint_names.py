@@ -68,6 +68,9 @@ def join(prefix: str, name: str, use: int = 1, attempt: int = 0) -> str:
 
 def parse(text: str) -> Name:
     """Return the parts of a checkpoint's name. The prefix is empty if it has another form."""
+    head, colon, name = text.partition(":")
+    if (prefix := head + colon) in _FIRST_PREFIXES:  # most names, in a third of the time
+        return tuple.__new__(Name, (prefix, name, 1, 0))
     if (match := _NAME.fullmatch(text)) is None:
         return Name("", text)
     return Name(match[1] + ":", match[4], int(match[2] or 1), int(match[3] or 0))

@@ -3,14 +3,14 @@
 This module has no I/O and no clock.
 """
 
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import IntEnum, auto
 from heapq import heappop, heappush
 from itertools import count, takewhile
 from math import inf
-from typing import Literal, NamedTuple
+from typing import Literal
 
 import msgspec
 
@@ -20,15 +20,15 @@ from raftd.client.internal import checkpoint_names as names
 Kind = Literal["step", "spawn", "wait", "result", "end"]
 
 #: The checkpoints with which an operation can return.
-_RETURNED = (
+_RETURNED = {
     *(names.STEP, names.FAILURE, names.CHILD, names.RESULT),
     *(names.SIGNAL, names.MAILBOX, names.TIMEOUT),
-)
+}
 #: The checkpoints that others can write, so that they do not show where the function has been.
-_FROM_OUTSIDE = names.SIGNAL, names.MAILBOX, *names.UNNAMED
+_FROM_OUTSIDE = {names.SIGNAL, names.MAILBOX, *names.UNNAMED}
 
 
-class Stored(NamedTuple):
+class Stored(msgspec.Struct, frozen=True, gc=False):
     """A checkpoint. `rank` is its place in the order in which operations return."""
 
     rank: float
@@ -65,8 +65,7 @@ class State(IntEnum):
     RETURNED = auto()
 
 
-@dataclass(eq=False, slots=True)
-class Operation:
+class Operation(msgspec.Struct, eq=False):
     """The call number `use` of a step, wait, child or result with the name `name`."""
 
     kind: Kind
@@ -131,6 +130,8 @@ class AttemptJournal:
         self.read_signals: dict[str, int] = {}
         #: Whether any step has stored the start or the end of a try.
         self.has_tries = False
+        #: Whether the job is cleaning up.
+        self.is_cancelled = False
         #: The ranks of the latest death and kick.
         self.death_rank = self.kick_rank = -1.0
         #: The names and numbers that only earlier attempts have used, and those of other tasks.
@@ -142,7 +143,7 @@ class AttemptJournal:
         self._since_death: list[tuple[str, int]] = []
         self._unreturned: OrderedDict[str, None] = OrderedDict()
         self._open: dict[Operation, State] = {}
-        self._by_state: dict[State, dict[Operation, None]] = {state: {} for state in State}
+        self._by_state: defaultdict[State, dict[Operation, None]] = defaultdict(dict)
         self._by_key: dict[str, dict[Operation, None]] = {}
         self._ready: list[tuple[float, int, int, str, Operation]] = []
         self._tickets = count()
@@ -164,16 +165,19 @@ class AttemptJournal:
         self.stored[key] = Stored(rank, time_s, body)
         if self.unsaved.pop(key, None) is None and prefix in _RETURNED:
             self._unreturned[key] = None
-        if prefix == names.DEATH:
+        if prefix not in _FROM_OUTSIDE:
+            if self._is_dead_letter:
+                self._since_death.append((name, use))
+            elif use > self._uses.get(name, 0):
+                self.unreached[name, use] = None
+        elif prefix == names.DEATH:
             if self._is_dead_letter and body.decode() != self._tube:
                 self.inherited.update(self._since_death)
             self.death_rank, self._since_death = rank, []
+        elif key == names.CANCEL:
+            self.is_cancelled = not self._is_dead_letter
         elif prefix == names.KICK:
             self.kick_rank = rank
-        elif prefix not in _FROM_OUTSIDE and self._is_dead_letter:
-            self._since_death.append((name, use))
-        elif prefix not in _FROM_OUTSIDE and use > self._uses.get(name, 0):
-            self.unreached[name, use] = None
         for operation in self._by_key.get(key, ()):
             self._add_ready(rank, key, operation)
 
@@ -207,10 +211,6 @@ class AttemptJournal:
         """
         return not (self.unreached or self._is_dead_letter)
 
-    @property
-    def is_cancelled(self) -> bool:
-        return names.CANCEL in self.stored and not self._is_dead_letter
-
     def find_skipped_step(self) -> str:
         """Return the last step or child before the cancellation, if this attempt has missed it."""
         earlier = map(names.parse, takewhile(names.CANCEL.__ne__, self.stored))
@@ -238,9 +238,9 @@ class AttemptJournal:
             self._by_key.setdefault(key, {})[operation] = None
 
     def remove(self, operation: Operation) -> None:
-        if (state := self._open.pop(operation, None)) is None:
+        if operation not in self._open:
             return
-        del self._by_state[state][operation]
+        del self._by_state[self._open.pop(operation)][operation]
         self._results.pop(operation, None)
         for key in self._list_keys(operation) if self._by_key else ():
             if (others := self._by_key.get(key)) is not None:
@@ -293,20 +293,32 @@ class AttemptJournal:
             return [self._return_unsaved(next(iter(states[State.FAILED])))]
         return self._start(each for each in work if each.is_retried or not each.has_effect)
 
-    def take_lone_turn(self, operation: Operation, now_s: float) -> bool:
+    def take_lone_turn(
+        self, operation: Operation, now: Callable[[], float], stays_open: bool = True
+    ) -> bool:
         """Park the operation of a function without branches. Return whether it continues now.
 
-        Most operations come this way, so it skips the indexes that only a choice needs.
+        Most operations come this way, so it skips the indexes that only a choice needs. Without
+        `stays_open`, the journal forgets the operation at once.
         """
         if len(self._open) == (operation in self._open) and not (self.error or self.unsaved):
-            if keys := [key for key in self._list_keys(operation) if key in self.stored]:
-                self._return(operation, min(keys, key=self.stored.__getitem__))
+            first, first_rank = "", inf
+            for key in self._list_keys(operation):
+                if key in self.stored and (rank := self.stored[key].rank) < first_rank:
+                    first, first_rank = key, rank
+            if first:
+                self._return(operation, first)
                 return True
             if operation.state is State.NEW:
-                self._enter(operation, State.RUNNING)
+                operation.state = State.RUNNING
+                if stays_open:
+                    self._enter(operation, State.RUNNING)
                 return True
         self.park(operation)
-        return bool(self.take_turn(now_s, lambda: True))
+        has_turn = bool(self.take_turn(now(), lambda: True))
+        if not stays_open:
+            self.remove(operation)
+        return has_turn
 
     def _find_ready(self) -> tuple[str, Operation] | None:
         while self._ready:

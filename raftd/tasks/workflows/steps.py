@@ -2,7 +2,8 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
+
+import msgspec
 
 from raftd.client import ResultGone, internal
 from raftd.client.errors import describe_error
@@ -26,7 +27,7 @@ from raftd.tasks.workflows.turns import Turns
 from raftd.work import Bury, DeadLetter, Retry, Snooze
 
 
-class _Try(NamedTuple):
+class _Try(msgspec.Struct, frozen=True):
     """A call that is running. `policy` is known if the step has options and can time out."""
 
     options: StepSettings
@@ -67,14 +68,15 @@ class StepRunner:
 
     async def run(self, step: Operation, call: StepCall, options: StepSettings) -> None:
         store, job, tries = self._store, self._store.job, read_tries(self._journal, step)
-        if isinstance(step.error, Exception) and not isinstance(step.error, Snooze):
+        if step.error is not None and not isinstance(step.error, Snooze):
             store.warn(f"retrying {self._describe(step, step.error)}", step.error)
         # A stopping worker hands its job back without a failure, and the try then begins again.
         has_crashed = options.counts_crashes and self._follows_failure
         if tries.is_open and (has_crashed or options.max_attempts == 1):
             await self._count_failure(step, StepInterrupted(), True, tries, options)
             return
-        await store.save_unsaved()
+        if self._journal.unsaved:
+            await store.save_unsaved()
         # After a failed attempt, the mark of a plain step shows where the next one has crashed.
         is_marked = options.counts_crashes or (job.attempts and store.stores_tries)
         if is_marked and not (tries.is_open or tries.is_poll):
@@ -87,7 +89,8 @@ class StepRunner:
         began_s, self._running[step] = self._turns.now(), _Try(options, tries, policy)
         try:
             try:
-                body = await self._call(step, call, options.time_limit_s)
+                limit_s = options.time_limit_s
+                body = await (call() if limit_s is None else self._call_within(call, limit_s))
             except BaseException:
                 if job.cancelled and store.stores_tries and not tries.is_open:
                     # Only a job with a checkpoint cleans up, and this can be its first step.
@@ -103,9 +106,7 @@ class StepRunner:
             raise Snooze(0)  # the function may have given up halfway
         await store.save(step.keys[0], body, self._turns.now() - began_s, options.keep)
 
-    async def _call(self, step: Operation, call: StepCall, limit_s: float | None) -> bytes:
-        if limit_s is None:
-            return await call()
+    async def _call_within(self, call: StepCall, limit_s: float) -> bytes:
         if self._turns.is_async:
             return await time_limits.call_in_loop(call, limit_s)
         expire = partial(internal.expire_attempt, self._store.job, limit_s)
@@ -175,7 +176,8 @@ class StepRunner:
         """
         store, reservation = self._store, self._store.reservation
         error = time_limits.explain_time_limit(reservation.job.time_limit_ms / 1000)
-        for step, (options, tries, policy) in self._running.copy().items():
+        for step, running in self._running.copy().items():
+            options, tries, policy = running.options, running.tries, running.policy
             reservation.failed_step = reservation.failed_step or step.name
             if store.job.timed_out and store.stores_tries and (policy or store.job.is_last_attempt):
                 key = step.name_for(names.ERROR, tries.number)

@@ -35,6 +35,8 @@ from raftd.work.outcome import FunctionAttempt
 #: Seconds until a job checks again for an event that does not wake it.
 POLL_S = 5.0
 
+#: The beginning of the checkpoints that mark the start of a try.
+_START = names.START[:-1]
 _TOO_FULL = "steps cannot run until other jobs have finished, because the memory is full"
 
 
@@ -64,8 +66,10 @@ class JournalStore:
     @property
     def is_stopped(self) -> bool:
         """Whether the worker is interrupting the function, so that nothing more counts."""
-        is_late = self.attempt is not None and self.attempt.is_late
-        return is_late or self.job.lost or self.job.cancelled
+        reservation, attempt = self.reservation, self.attempt
+        return (
+            reservation.lost or reservation.must_stop or (attempt is not None and attempt.is_late)
+        )
 
     @property
     def is_worker_wanted(self) -> bool:
@@ -132,7 +136,8 @@ class JournalStore:
         self, key: str, value: bytes | Successor, run_s: float = 0, is_kept: bool = False
     ) -> None:
         """Store a checkpoint after the unsaved ones, unless another value has come first."""
-        await self.save_unsaved()
+        if self._journal.unsaved:
+            await self.save_unsaved()
         await self._write(key, value, run_s, is_kept)
 
     def save_in_background(self, key: str, value: bytes) -> None:
@@ -148,7 +153,8 @@ class JournalStore:
             replies = await self._call_all([self._to_write(*item) for item in unsaved])
             for (key, body), reply in zip(unsaved, replies, strict=True):
                 if not isinstance(reply, BaseException):
-                    await self._written(key, body, reply)
+                    if not self._written(key, body, reply):
+                        await self.load(unless_stored=key)
                     continue
                 try:
                     await self._write(key, body)
@@ -158,13 +164,13 @@ class JournalStore:
                     raise
 
     def _resets_attempts(self, key: str) -> bool:
-        return self._journal.resets_attempts and not key.startswith(names.START[:-1])
+        return self._journal.resets_attempts and not key.startswith(_START)
 
     def _to_write(
         self, key: str, value: bytes | Successor, run_s: float = 0, is_kept: bool = False
     ) -> Call[checkpoints.Checkpointed]:
         resets_attempts = self._resets_attempts(key)
-        return checkpoints.write(self.job.key, key, value, resets_attempts, run_s, is_kept)
+        return checkpoints.write(self.reservation.key, key, value, resets_attempts, run_s, is_kept)
 
     async def _write(
         self, key: str, value: bytes | Successor, run_s: float = 0, is_kept: bool = False
@@ -176,17 +182,19 @@ class JournalStore:
             if type(error) in (Refused, TooLarge):  # no attempt could store it
                 raise DeadLetter(str(error)) from None
             raise
-        await self._written(key, value if isinstance(value, bytes) else b"%d" % reply.child, reply)
+        body = value if isinstance(value, bytes) else b"%d" % reply.child
+        if not self._written(key, body, reply):
+            await self.load(unless_stored=key)
 
-    async def _written(self, key: str, body: bytes, reply: checkpoints.Checkpointed) -> None:
+    def _written(self, key: str, body: bytes, reply: checkpoints.Checkpointed) -> bool:
+        """Record a write. Return False if another value or another checkpoint came first."""
         self._must_pause = reply.must_pause
         if reply.is_stored:
-            self.has_advanced |= not key.startswith(names.START[:-1])
+            self.has_advanced = self.has_advanced or not key.startswith(_START)
             self._journal.add(reply.count - 1, key, body, self._now())
             if self.job.attempts and self._resets_attempts(key):
                 self._attempts_reset(reply.is_last_attempt)
-        if key not in self._journal.stored:  # another value or another checkpoint came first
-            await self.load(unless_stored=key)
+        return key in self._journal.stored
 
     def _attempts_reset(self, is_last: bool) -> None:
         self.reservation.job = replace(self.reservation.job, failures=0, is_last_attempt=is_last)

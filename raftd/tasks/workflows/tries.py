@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import NamedTuple
 
 import msgspec
@@ -29,7 +30,7 @@ class StepSettings:
     time_limit_s: float | None = None
     keep: bool = False
 
-    @property
+    @cached_property
     def counts_crashes(self) -> bool:
         """Whether a checkpoint precedes each try."""
         return (self.max_attempts, self.backoff, self.retry_on, self.time_limit_s) != (None,) * 4

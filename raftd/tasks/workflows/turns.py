@@ -83,10 +83,8 @@ class Turns:
         while True:
             with self._lock:
                 self._check_open(operation)
-                has_turn = self._journal.take_lone_turn(operation, self.now())
-                self._journal.remove(operation)
-            if has_turn:
-                return
+                if self._journal.take_lone_turn(operation, self.now, stays_open=False):
+                    return
             if not self._stay.is_possible([operation]):
                 self.halted = self.halted or [operation]
                 raise Halted
@@ -167,7 +165,7 @@ class LoopTurns(Turns):
         self._delayed_since_s = inf
         if len(self._branches.live) > 1 or self._owners[operation][0].parent is not None:
             self._journal.park(operation)
-        elif self._journal.take_lone_turn(operation, self.now()):
+        elif self._journal.take_lone_turn(operation, self.now):
             return
         self._parked[operation] = turn = self._loop.create_future()
         self._branches.settle()

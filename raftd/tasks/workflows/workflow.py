@@ -17,6 +17,7 @@ from raftd.client.errors import NO_ROOM_ERRORS, describe_error
 from raftd.client.internal import checkpoint_names as names
 from raftd.common.limits import MAX_ERROR_LENGTH
 from raftd.common.reporting import format_exact_seconds
+from raftd.tasks.context_variables import reset_variable
 from raftd.tasks.middleware import RunningJob
 from raftd.tasks.workflows import ending
 from raftd.tasks.workflows.branches import Branches, scope
@@ -162,7 +163,7 @@ class Workflow:
             operation.is_cleanup = operation.has_effect or _follows_cancellation(handled)
             if operation.has_effect and not any(each is handled for each in self._cleaned_up[-1:]):
                 self._cleaned_up.append(handled)
-        elif self.is_cancelled and (operation.has_effect or self._has_raised_cancelled):
+        elif self._journal.is_cancelled and (operation.has_effect or self._has_raised_cancelled):
             operation.is_cleanup = self._turns.is_in_finally()
         return operation
 
@@ -190,18 +191,19 @@ class Workflow:
         if pause := self._store.find_pause(needs_room=operation.has_effect):
             self._pause, operation.state = pause, State.HELD
             return
-        outer, operation.state = scope.set(None), State.NEW
+        outer, operation.state = scope.set(None) if self.is_async else None, State.NEW
         try:
             await work()
         except Exception as error:
             self._journal.abort(operation.name, error)
         finally:
-            with suppress(ValueError):  # the garbage collector closes a task in another context
-                scope.reset(outer)
+            if outer is not None:
+                reset_variable(outer)
 
     async def step(self, step: Operation, call: StepCall, options: StepSettings) -> bytes:
         """Return the stored result of a step, which `call` computes. Raises StepFailed."""
-        step.keys = step.name_for(names.STEP), step.name_for(names.FAILURE)
+        name, use = step.name, step.use
+        step.keys = names.join(names.STEP, name, use), names.join(names.FAILURE, name, use)
         if self._journal.has_tries and not self._journal.is_over(step):
             self._steps.review(step)
         body = await self._perform(step, partial(self._steps.run, step, call, options))
