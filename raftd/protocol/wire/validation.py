@@ -112,20 +112,8 @@ def find_problem(value: operations.Operation | _Part) -> str:
     for index, name, check in compress(checks, map(is_not, fields, defaults, strict=False)):
         if check and fields[index] is not None and (problem := check(name, fields[index])):
             return problem
-    if type(value) is operations.Unique and value.max_delay_ms and not value.replaces:
-        return "max_delay: requires replace"
-    if type(value) is operations.Unique and value.is_lasting and _frees_key_early(value):
-        return "until: forgotten cannot be combined with replace or unique_for"
-    if type(value) is operations.Delete:
-        return _check_results(value) if value.results else ""
-    if type(value) is operations.Erase:
-        return _check_erase(value)
-    if type(value) is operations.Signal:
-        return _check_signal(value)
-    if type(value) is operations.Checkpoint and not value.is_imported:
-        is_reserved = value.name.startswith(_WRITTEN_BY_CLUSTER)
-        return "name: only the cluster writes death: and kick:" if is_reserved else ""
-    return _check_put(value) if type(value) is operations.Put else ""
+    check_all = _COMBINED_CHECKS.get(type(value))
+    return check_all(value) if check_all else ""
 
 
 def describe_missing_retention(tube: str) -> str:
@@ -136,11 +124,22 @@ def describe_missing_retention(tube: str) -> str:
     )
 
 
-def _frees_key_early(unique: operations.Unique) -> bool:
-    return unique.until_reserved or unique.replaces or unique.for_ms > 0
+def _check_unique(unique: operations.Unique) -> str:
+    if unique.max_delay_ms and not unique.replaces:
+        return "max_delay: requires replace"
+    if unique.is_lasting and (unique.until_reserved or unique.replaces or unique.for_ms > 0):
+        return "until: forgotten cannot be combined with replace or unique_for"
+    return ""
+
+
+def _check_checkpoint(checkpoint: operations.Checkpoint) -> str:
+    is_reserved = not checkpoint.is_imported and checkpoint.name.startswith(_WRITTEN_BY_CLUSTER)
+    return "name: only the cluster writes death: and kick:" if is_reserved else ""
 
 
 def _check_results(delete: operations.Delete) -> str:
+    if not delete.results:
+        return ""
     sizes = list(map(len, delete.results))
     if len(sizes) != len(delete.jobs) or delete.result or delete.unsent:
         return "results: must have one item for each job, and exclude result and unsent"
@@ -172,7 +171,6 @@ def _check_signal(signal: operations.Signal) -> str:
 
 
 def _check_put(put: operations.Put) -> str:
-    """Check the rules that involve several fields."""
     if put.unique is not None and len(put.jobs) != 1:
         return "unique: requires a single job"
     if put.unique is not None and (put.parent or put.open_ms):
@@ -197,6 +195,17 @@ def _check_put(put: operations.Put) -> str:
         return f"copy_to: the total size of the copies must be at most {MAX_COPIED_BYTES:,} bytes"
     remedy = f"copies count too, so {_SPLIT_PUT}"
     return _check_count("jobs", len(put.jobs) * len(put.tubes), MAX_JOBS_PER_PUT, remedy)
+
+
+#: The checks of the rules that involve several fields.
+_COMBINED_CHECKS: dict[type, Callable[[Any], str]] = {
+    operations.Unique: _check_unique,
+    operations.Checkpoint: _check_checkpoint,
+    operations.Delete: _check_results,
+    operations.Erase: _check_erase,
+    operations.Signal: _check_signal,
+    operations.Put: _check_put,
+}
 
 
 def _check_traits(put: operations.Put) -> str:

@@ -127,7 +127,8 @@ def dispatch_to(queue: Queue, wait: Wait) -> None:
     if wait.tube_set is not None:
         dispatch_to_set(queue, wait.tube_set)
         return
-    tubes = [tube for tube in wait.tubes if tube.unblocked or tube.blocked]
+    if not (tubes := [tube for tube in wait.tubes if tube.unblocked or tube.blocked]):
+        return
     if queue.rules.takes_turns and (wait.takes_turns or not wait.is_subscription or len(tubes) > 1):
         order: turns.Order = "listed" if wait.is_subscription else "age"
         order = "turns" if wait.takes_turns else order

@@ -33,6 +33,9 @@ from raftd.common.limits import (
 from raftd.protocol.schema import commands as c
 from raftd.protocol.schema import operations as o
 
+#: The operations that can scan all tubes of a session.
+_ON_ALL_TUBES = frozenset({o.Flow, o.StopReserving, o.End})
+
 
 class Costs(msgspec.Struct, frozen=True):
     """Costs in work units.
@@ -97,6 +100,8 @@ class Costs(msgspec.Struct, frozen=True):
         if type(operation) is o.Put:
             copies = len(operation.copy_to)
             return len(operation.jobs) * (1 + copies) * self.job + copies * self.command
+        if type(operation) in _ON_ALL_TUBES:
+            return MAX_SESSION_TUBES * self.tube
         if type(operation) is o.Reserve:
             scan = len(operation.tubes) * self.tube
             return operation.count * (self.reservation + scan) + scan
@@ -116,8 +121,6 @@ class Costs(msgspec.Struct, frozen=True):
                 return len(changes) * self.job
             case o.Subscribe(tubes=tubes):
                 return 2 * len(tubes) * self.tube
-            case o.Flow() | o.StopReserving() | o.End():
-                return MAX_SESSION_TUBES * self.tube
             case o.EndWorker():
                 return MAX_WATCHED_TUBES * self.tube
             case o.Replay() | o.Clear() | o.Erase():

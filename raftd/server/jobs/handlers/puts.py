@@ -22,7 +22,7 @@ from raftd.server.jobs.capacity import (
     released_clients,
     request_costs,
 )
-from raftd.server.jobs.capacity.request_costs import Cost
+from raftd.server.jobs.capacity.request_costs import Cost, Rejection
 from raftd.server.jobs.containers.idempotency_keys import KeyUse
 from raftd.server.jobs.handlers import parent_closing, result_records, unique_puts
 from raftd.server.jobs.levels import old_limits, old_requests
@@ -34,20 +34,40 @@ from raftd.server.jobs.state import Queue
 from raftd.server.jobs.tracking import lineages
 
 _TEMPLATE, _BODY = attrgetter("pri", "delay_ms", "ttr_ms"), attrgetter("body")
+#: The fields of a put that `_put_plain` covers, or that the listener has applied.
+_PLAIN = ("tube", "jobs", "takes_default_pri", "takes_default_ttr", "is_follow_up", "running_job")
+_OPTIONS = attrgetter(*(name for name in o.Put.__struct_fields__ if name not in _PLAIN))
 
 
 def put_job(queue: Queue, session: ConnectionSession, put: c.Put) -> r.PutReply:
-    cost, name = Cost(), put.tube or session.used.name
-    cost.add_bodies(queue, name, (len(put.body),), put.delay_ms)
-    if rejection := admission.admit_put(queue, session, cost):
+    id = _put_plain(queue, session, put.tube or session.used.name, put)
+    return r.Inserted(id) if isinstance(id, int) else id
+
+
+def _put_plain(
+    queue: Queue,
+    session: AnySession,
+    name: str,
+    new: c.Put | o.NewJob,
+    claim: bool | None = None,
+    running_job: int = 0,
+) -> int | Rejection:
+    """Put one job without options, and return its id. See `admit_put` for the last arguments."""
+    cost = Cost()
+    cost.add_bodies(queue, name, (len(new.body),), new.delay_ms)
+    if rejection := admission.admit_put(queue, session, cost, claim, running_job):
         return rejection
     if cost.depth:  # saves a call for each put
         depths.record(queue, cost, queue.last_id + 1)
-    tube = queue.tube(name) if put.tube else session.used
-    return r.Inserted(placement.insert(queue, tube, put, (put.body,), (session.key,)))
+    tube = queue.tubes.get(name) or queue.tube(name)
+    return placement.insert(queue, tube, new, (new.body,), (session.key,))
 
 
 def put_jobs(queue: Queue, session: AnySession, put: o.Put | c.PutMany) -> r.OperationReply:
+    if type(put) is o.Put and len(put.jobs) == 1 and not any(_OPTIONS(put)):
+        queue.charge_to_batch(queue.costs.job)
+        id = _put_plain(queue, session, put.tube, put.jobs[0], put.is_follow_up, put.running_job)
+        return r.InsertedMany(id, 1, False) if isinstance(id, int) else id
     now_ms = queue.now_ms
     key = put.key and queue.access.scope_key(session.login, put.key, now_ms)
     if key and (repeated := queue.keys.reply(key, put.fingerprint, now_ms)):

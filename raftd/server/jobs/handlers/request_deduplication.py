@@ -58,7 +58,7 @@ def apply_request(queue: Queue, gateway: GatewayState, command: SessionRequest) 
     )
     queue.send_reply(session, r.RequestReply(id, reply))
     if type(operation) in _GRANTS_CREDIT:
-        wait = session.waits.get(operation.subscription if isinstance(operation, o.Flow) else id)
+        wait = session.waits.get(operation.subscription if type(operation) is o.Flow else id)
         if wait is not None and wait.is_subscription:
             subscriptions.activate_wait(queue, wait)
 

@@ -233,6 +233,8 @@ class ClientSession(AnySession):
     def confirm(self, answered: int, waiting: list[int]) -> None:
         """Discard stored replies with request ids below `answered`, except those in `waiting`."""
         replies = self.replies
+        if answered > self.last_id and not waiting:  # the common case: all have arrived
+            replies.clear()
         while replies and next(iter(replies)) < answered:
             id, kept = replies.popitem(last=False)
             if id in waiting and isinstance(kept, list):

@@ -35,6 +35,9 @@ from raftd.server.node.state import NodeState
 _MAX_HASHED_BYTES, _JOB_BYTES = 8 << 20, 100
 
 _WITH_BODY = (operations.StoreResultRecord, operations.Checkpoint, operations.Signal)
+#: Frequent operations that carry no data, and that `find_rejection`, `prepare` and `max_bytes`
+#: therefore need not see.
+WITHOUT_DATA = frozenset({operations.Flow, operations.Touch, operations.StartJobs})
 
 DRAINING = w.Failed(
     AdminOutcome.DRAINING, "this node is draining and rejects new jobs; use another node"
@@ -172,7 +175,9 @@ def _keep_newer_fields(change: PolicyChange, machine: StateMachine, level: int) 
 
 def _with_defaults(put: operations.Put, machine: StateMachine) -> operations.Put:
     """Replace a missing priority or time to run with the tube's default, as known to this node."""
-    if put.tube not in machine.policies.tubes:
+    tube = machine.policies.tubes.get(put.tube)
+    policy = tube.policy if tube is not None else None
+    if policy is None or (policy.default_pri is None and not policy.default_ttr_ms):
         return put
     selected = put.takes_default_pri, put.takes_default_ttr
     return replace(

@@ -55,6 +55,7 @@ from raftd.server.listeners.native.admin import (
 from raftd.server.listeners.native.hello import LOGIN_FAILED, HelloProtocol
 from raftd.server.listeners.native.operations import (
     DRAINING,
+    WITHOUT_DATA,
     add_fingerprint,
     describe,
     find_rejection,
@@ -347,6 +348,8 @@ class ClientProtocol(HelloProtocol):
             text = f"waiting: must contain at most {MAX_WAITING_RESERVES} ids"
         if text:
             self._reply_now(id, w.Failed(AdminOutcome.INVALID, text))
+        elif type(operation) in WITHOUT_DATA:
+            self._pass_on(request, operation, _REQUEST_BYTES)
         elif id <= self._applied_id:
             self._submit(request)
         elif type(operation) is operations.Put and self._is_drained(request):
@@ -390,7 +393,7 @@ class ClientProtocol(HelloProtocol):
         self.node.wake()
 
     def _submit(self, request: w.OperationRequest) -> None:
-        """Submit an operation to the log."""
+        """Prepare an operation, and submit it to the log."""
         if self._client is None:
             return
         id, machine, operation = request.id, self.node.machine, request.what
@@ -404,8 +407,17 @@ class ClientProtocol(HelloProtocol):
                 self._reply_now(id, r.TooMany())
                 return
             self._waiting_reserves.add(id)
+            self._pass_on(request, operation, 0)
         else:
-            size = _REQUEST_BYTES + max_bytes(operation)
+            self._pass_on(request, operation, _REQUEST_BYTES + max_bytes(operation))
+
+    def _pass_on(
+        self, request: w.OperationRequest, operation: operations.Operation, size: int
+    ) -> None:
+        """Pass a prepared operation to the session. Unless `size` is 0, it counts as in flight."""
+        assert self._client is not None
+        id = request.id
+        if size:
             self._request_sizes[id] = size
             self.request_started(size)
         if self.node.has_users or type(operation) is operations.RunSchedule:

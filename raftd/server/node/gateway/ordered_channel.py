@@ -57,6 +57,7 @@ _NO_JOB = 0  # no job has this id, so a command for it has no effect
 _COMMAND_BYTES = 64
 #: Memory used per job id in a request.
 _JOB_REFERENCE_BYTES = 16
+_WITHOUT_DATA = BASE_COST_COMMANDS - {Put} | {Reserve, operations.Flow}
 _PREPARED_COMMANDS = frozenset({Reserve, ReserveJob, Perform, Watch})
 
 
@@ -84,20 +85,20 @@ def count_put_bytes(put: operations.Put) -> int:
 
 def size_of(command: Command) -> int:
     """Estimate the memory that a command uses, in bytes."""
-    if type(command) is Put:
-        return _COMMAND_BYTES + len(command.body)
-    if type(command) in BASE_COST_COMMANDS or type(command) is Reserve:
-        return _COMMAND_BYTES
-    if type(command) is BulkPut:
-        return _COMMAND_BYTES * len(command.bodies) + sum(map(len, command.bodies))
     operation = (
         command.what if type(command) is SessionRequest or type(command) is Perform else command
     )
+    if type(operation) is Put:
+        return _COMMAND_BYTES + len(operation.body)
+    if type(operation) in _WITHOUT_DATA:
+        return _COMMAND_BYTES
     if type(operation) is operations.Put:
         return _COMMAND_BYTES * (1 + len(operation.jobs)) + count_put_bytes(operation)
     if type(operation) is operations.Delete and not (operation.reports or operation.read_signals):
         size = sum(map(len, operation.results)) if operation.results else len(operation.result)
         return _COMMAND_BYTES + _JOB_REFERENCE_BYTES * len(operation.jobs) + size
+    if type(operation) is BulkPut:
+        return _COMMAND_BYTES * len(operation.bodies) + sum(map(len, operation.bodies))
     if type(operation) is PutMany:
         body_bytes = operations.total_body_bytes(operation.jobs)
         return _COMMAND_BYTES * (1 + len(operation.jobs)) + body_bytes
