@@ -8,11 +8,12 @@ from raftd.protocol.schema.policy import Policy
 from tests.packages.server.jobs.workflows.harness import HOUR_MS, Journals
 
 
-def start(policy=None, **options):
+def start(policy=None, idle_tubes=0, **options):
     """Return a queue whose job 1 occupies the only slot of a worker of `mail` and `other`."""
     queue = Journals(mail=policy, other=Policy(concurrency=1))
     queue.add(**options)
-    queue.request(o.Subscribe(["mail", "other"], 1))
+    tubes = ["mail", "other", *(f"idle-{number}" for number in range(idle_tubes))]
+    queue.request(o.Subscribe(tubes, 1, takes_turns=True))
     return queue
 
 
@@ -58,8 +59,9 @@ def test_job_without_a_subscription_is_suspended():
 
 
 @pytest.mark.parametrize(("tube", "stays"), [("mail", False), ("other", False), ("unserved", True)])
-def test_job_yields_to_a_ready_job_of_its_worker(tube, stays):
-    (queue := start()).add(tube=tube)
+@pytest.mark.parametrize("idle_tubes", [0, 500])
+def test_job_yields_to_a_ready_job_of_its_worker(tube, stays, idle_tubes):
+    (queue := start(idle_tubes=idle_tubes)).add(tube=tube)
     assert may_stay(queue) == stays
 
 
