@@ -5,10 +5,11 @@ or the worker stops. Both go through `Lifecycle`, which lets only one of them su
 """
 
 import threading
+from collections.abc import Callable
 from enum import IntEnum, auto
 from functools import partial
 
-from raftd.client import Client, internal
+from raftd.client import Client, Job, internal
 from raftd.client.brokers.death_log import DeathLog, Failure
 from raftd.common.errors import RaftdError
 from raftd.work.control import ControlLoop
@@ -103,8 +104,11 @@ class Lifecycle:
 
     def take(self, wait: bool = True) -> Attempt | None:
         """Return an attempt for the next job of the source, or None. Raises RaftdError."""
-        if (job := self.source.take(wait)) is None:
-            return None
+        job = self.source.take(wait)
+        return None if job is None else self.open(job)
+
+    def open(self, job: Job) -> Attempt:
+        """Return an attempt for a job that has a slot."""
         attempt = Attempt(job, on_limit=self._heartbeat.record_call)
         attempt.reservation.has_slot = True
         self._heartbeat.record_call(attempt)
@@ -119,13 +123,18 @@ class Lifecycle:
         self.release(attempt)
         return False
 
-    def end(self, attempt: Attempt, has_returned: bool = True) -> bool:
-        """Report an attempt whose function has ended or hangs. Return False if this is too late."""
+    def end(
+        self, attempt: Attempt, has_returned: bool = True, on_slot: Callable[[], None] | None = None
+    ) -> bool:
+        """Report an attempt whose function has ended or hangs. Return False if this is too late.
+
+        If the next job can start at once, `on_slot` receives the slot, and must use or free it.
+        """
         if has_moved := self.move(attempt, Phase.REPORTING):
             attempt.conclude(self.options.retry_delay_s, has_returned)
             if self.options.log_tracebacks and attempt.outcome.name == "failed":
                 attempt.logged_error = attempt.error
-            self._report(attempt)
+            self._report(attempt, on_slot)
         return has_moved
 
     def release(self, attempt: Attempt) -> None:
@@ -160,7 +169,7 @@ class Lifecycle:
         for attempt in self.find(Phase.RUNNING):
             attempt.state.is_stopping = True
 
-    def _report(self, attempt: Attempt) -> None:
+    def _report(self, attempt: Attempt, on_slot: Callable[[], None] | None = None) -> None:
         """Send the outcome, and free the slot. The next job does not wait for the commit.
 
         A logged exception keeps the function's variables alive, so the next job waits for the log.
@@ -175,7 +184,7 @@ class Lifecycle:
         if waits_for_log:
             return
         if self.control.events.qsize() + len(self._log_writer) < _MAX_UNLOGGED:
-            self.source.free_slot()
+            (on_slot or self.source.free_slot)()
         else:
             self.control.post(self._log_writer.post, self.source.free_slot)
 

@@ -2,12 +2,13 @@
 
 import queue
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Container
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from math import inf
 
-from raftd.client import Client, Job, Jobs, internal
+from raftd.client import Client, Job, Jobs, RaftdError, internal
 from raftd.client.core.core import Core
 from raftd.client.core.reservations import Subscription
 from raftd.common.system.memory import measure_own_peak_bytes
@@ -31,8 +32,9 @@ class JobSource:
         self._options = options
         self._heartbeat = heartbeat
         self._slots = 0
-        #: An item for each free slot. This is faster than a semaphore.
-        self._free_slots: queue.SimpleQueue[None] = queue.SimpleQueue()
+        #: An item for each free slot, or the job that `refill` has left for it. This is faster than
+        #: a semaphore.
+        self._free_slots: queue.SimpleQueue[Job | None] = queue.SimpleQueue()
         self._requested = count(1)
         self._taken = count(1)
         self._has_ended = False
@@ -74,13 +76,26 @@ class JobSource:
         """Return a job, or None if the source has ended. Without `wait`, also if none can start."""
         if not wait and (self._has_ended or self._free_slots.empty()):
             return None
-        self._free_slots.get()
-        if (job := self._reserve(wait)) is None:
+        if (job := self._free_slots.get() or self._reserve(wait)) is None:
             self._free_slots.put(None)
             return None
         if next(self._taken) == self._options.max_jobs:
             self._retire(f"reached --max-jobs {self._options.max_jobs}")
         return job
+
+    def refill(self, tubes: Container[str]) -> Job | None:
+        """Return a prefetched job of `tubes` for the slot of an ended job, or free that slot.
+
+        A job of another tube goes with the slot to the thread that waits for it in `take`.
+        """
+        job = None
+        if isinstance(self._jobs, Jobs) and not (self._has_ended or self._options.max_jobs):
+            with suppress(RaftdError):  # `take` raises it again
+                job = self._jobs.get_nowait()
+        if job is not None and job.tube in tubes:
+            return job
+        self._free_slots.put(job)
+        return None
 
     def _reserve(self, wait: bool) -> Job | None:
         if wait and next(self._requested) > (self._options.max_jobs or inf):

@@ -41,7 +41,9 @@ class TaskRunner:
         self._own_context = copy_context()
         self._thread_id = threading.get_ident()
         self._is_exiting = self._is_take_pending = False
-        self.watchdog = Watchdog(loop, lifecycle, all(map(is_async, functions.values())))
+        self._tubes = {tube for tube, function in functions.items() if is_async(function)}
+        self._has_threads = len(self._tubes) < len(functions)
+        self.watchdog = Watchdog(loop, lifecycle, not self._has_threads)
         self._pool_calls = PoolCalls(loop, lifecycle.options.concurrency, hook)
 
     @property
@@ -131,7 +133,12 @@ class TaskRunner:
         elif is_cancelled or is_interrupted:
             self._lifecycle.release(attempt)
         else:
-            self._lifecycle.end(attempt)
+            self._lifecycle.end(attempt, on_slot=self._refill if self._has_threads else None)
+
+    def _refill(self) -> None:
+        """Start the next job without the two thread switches of leaving its slot to a thread."""
+        if (job := self._lifecycle.source.refill(self._tubes)) is not None:
+            self.start(self._lifecycle.open(job))
 
     def _end_after_threads(self, attempt: Attempt) -> None:
         """Report an attempt that was told to stop, once none of its calls runs in a thread."""

@@ -3,6 +3,7 @@
 import pytest
 
 from raftd.testing.local_cluster import wait_for
+from tests.packages.work.harness import are_deleted
 
 pytestmark = pytest.mark.slow
 
@@ -59,3 +60,26 @@ def test_both_kinds_of_functions_share_the_slots(queue, workers):
     assert workers.notes().index("done wait a") < workers.notes().index("begun ordinary")
     workers.note("go b")
     assert workers.stop(process)[0] == 0
+
+
+TRACE_SWITCHES = """
+import threading
+from raftd.work.runners.tasks import TaskRunner
+from tasks import note
+
+def start(self, attempt, start=TaskRunner.start):
+    note("kept" if threading.current_thread() is threading.main_thread() else "switched")
+    start(self, attempt)
+
+TaskRunner.start = start"""
+
+
+@pytest.mark.extended
+def test_a_mixed_worker_starts_prefetched_async_jobs_without_a_thread_switch(queue, workers):
+    other = f"{workers.tube}-ordinary"
+    ids = queue.put_many(workers.tube, ["0"] * 40) + queue.put_many(other, ["0"] * 5)
+    functions = "tasks:evaluate_async", f"{other}=tasks:evaluate", "--prefetch", "50"
+    worker = workers.start_after(TRACE_SWITCHES, *functions)
+    wait_for(lambda: are_deleted(queue, *ids))
+    assert workers.stop(worker)[0] == 0
+    assert workers.notes().count("switched") < 20 < workers.notes().count("kept")
