@@ -5,7 +5,7 @@ Its body is a note in which the import describes its progress. The first checkpo
 
 import re
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import takewhile
 
@@ -19,6 +19,7 @@ from raftd.client.calls import workflows
 from raftd.client.calls.arguments import TaskBody
 from raftd.client.calls.base import Call, check
 from raftd.client.calls.put_options import AllOptions
+from raftd.client.core import merged_puts
 from raftd.client.errors import NO_ROOM_ERRORS, LostReservation, TooLarge, TubeFull
 from raftd.client.results import JobInfo
 from raftd.common.errors import RaftdError
@@ -159,7 +160,7 @@ class Checkpoint:
         """
         puts = list(map(to_put, jobs))
         try:
-            self._replace([*puts, Put(self.tube, [NewJob(0, 0, _TTR_MS, note)])])
+            self._replace([*_merge_runs(puts), Put(self.tube, [NewJob(0, 0, _TTR_MS, note)])])
         except (*NO_ROOM_ERRORS, TooLarge) as error:
             self.max_jobs = max(1, len(puts) // 2)
             if len(puts) == 1:
@@ -208,6 +209,14 @@ def find_checkpoints(client: Client, prefix: str, timeout_s: float) -> list[Chec
     checkpoints = takewhile(lambda tube: tube.startswith(CHECKPOINT_TUBE_PREFIX), tubes)
     names = (tube.removeprefix(CHECKPOINT_TUBE_PREFIX) for tube in checkpoints)
     return [Checkpoint(client, name, timeout_s) for name in names if name.startswith(prefix)]
+
+
+def _merge_runs(puts: list[Put]) -> Iterator[Put]:
+    """Yield one put for each run of similar puts, which a node applies much faster."""
+    while puts:
+        run = merged_puts.take_run(puts, BATCH_BYTES) or puts[:1]
+        yield merged_puts.merge(run)
+        puts = puts[len(run) :]
 
 
 def _reject(tube: str, reply: object) -> None:

@@ -408,3 +408,10 @@ def test_an_export_escapes_control_characters(raftd, queue):
     assert line.isprintable()
     job = decode_line(line)
     assert (job.body, job.headers) == (text, {"name": text})
+
+
+def test_similar_jobs_share_a_put_and_keep_their_order():
+    tubes = "mail", "mail", "other", "mail"
+    puts = [checkpoint.to_put(JobLine(tube, body=str(n))) for n, tube in enumerate(tubes)]
+    merged = [(put.tube, [job.body for job in put.jobs]) for put in checkpoint._merge_runs(puts)]
+    assert merged == [("mail", [b"0", b"1"]), ("other", [b"2"]), ("mail", [b"3"])]
