@@ -42,7 +42,7 @@ from raftd.client.calls import tubes as tube_calls
 from raftd.client.calls.base import Call
 from raftd.client.calls.result_records import RecordOptions
 from raftd.client.core.pending_requests import Done
-from raftd.client.errors import CONNECTION_ERRORS, RaftdError, ResultGone
+from raftd.client.errors import CONNECTION_ERRORS, RaftdError, ResultGone, TimedOut
 from raftd.client.results import JobInfo
 from raftd.protocol.schema.replies import ResultRecordStored
 from raftd.protocol.schema.search import Search
@@ -360,13 +360,14 @@ class _Watch:
     def _wait_briefly(self) -> list[Change]:
         """Wait for a lone key before reading it, so that a short task costs only one request."""
         self._starts_with_wait, key = False, self._unread[0]
-        wait_s = max(0, min(self._until_s, self._search_s) - monotonic())
+        until_s = min(self._until_s, self._search_s)
+        wait_s = max(0, until_s - monotonic())
         wait = record_calls.wait_for_record(self._store._tube, to_unique(key), wait_s=wait_s)
-        wait = internal.with_timeout(self._client, wait, self._store.timeout_s)
-        (reply,) = call_all(self._client, [wait])
         changes: list[Change] = []
-        if isinstance(reply, Waited) and self._accept(key, reply.result, changes):
-            self._unread.clear()
+        with suppress(TimedOut):  # the read reports an outage, within the store's timeout
+            (reply,) = call_all(self._client, [wait], until_s)
+            if isinstance(reply, Waited) and self._accept(key, reply.result, changes):
+                self._unread.clear()
         return changes
 
     def _read(self) -> list[Change]:

@@ -99,9 +99,11 @@ def test_reader_waits_for_a_change_without_reading_or_writing(store, raftd):
     assert (read.call_count, submit.call_count) == (1, 0)
 
 
-def test_value_that_arrives_soon_needs_no_read(store, raftd):
+@pytest.mark.parametrize("timeout_s", [None, 4])
+def test_value_that_arrives_soon_needs_no_read(raftd, name, timeout_s):
+    store = ResultStore(raftd, name, timeout_s)
     with (
-        patch.object(store_module, "_FIRST_SEARCH_S", WAIT_S),
+        patch.object(store_module, "_FIRST_SEARCH_S", 5),
         patch.object(Core, "read", autospec=True, side_effect=Core.read) as read,
         ThreadPoolExecutor() as pool,
     ):
