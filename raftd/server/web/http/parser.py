@@ -60,9 +60,9 @@ class RequestParser:
         except HttpParserUpgrade as upgrade:
             self._decline_upgrade()
             return self.feed(data[upgrade.args[0] :])
-        except HttpParserError:
+        except HttpParserError as error:
             if not parts.is_complete:
-                raise Rejected("bad-request", "invalid HTTP request") from None
+                raise _invalid(str(error)) from None
             self._has_excess = True
         if self.headers is None and parts.has_head:
             self._read_head()
@@ -83,9 +83,12 @@ class RequestParser:
         for name, value in fields:
             size_bytes += len(name) + len(value)
         _check_head_size(size_bytes)
-        coding = headers.get(b"transfer-encoding", b"chunked")
-        if not self.version or len(fields) > MAX_HEADERS or coding.lower().strip() != b"chunked":
-            raise Rejected("bad-request", "invalid HTTP request")
+        if not self.version:
+            raise _invalid("the version must be 1.0 or 1.1")
+        if len(fields) > MAX_HEADERS:
+            raise _invalid(f"more than {MAX_HEADERS} headers")
+        if headers.get(b"transfer-encoding", b"chunked").lower().strip() != b"chunked":
+            raise _invalid("Transfer-Encoding must be chunked")
         # `int` would reject a value with thousands of leading zeros.
         self._check_body_size(float(headers.get(b"content-length", 0)))
 
@@ -127,6 +130,10 @@ class RequestParser:
     def _check_body_size(self, size_bytes: float) -> None:
         if size_bytes > self._max_body_bytes:
             raise Rejected("too-large", f"the body is larger than {self._max_body_bytes} bytes")
+
+
+def _invalid(reason: str) -> Rejected:
+    return Rejected("bad-request", f"invalid HTTP request: {reason}")
 
 
 def _check_head_size(size_bytes: int) -> None:

@@ -291,6 +291,12 @@ def test_request_arrives_whole_however_it_is_framed(echo, body, offer, piece_byt
     assert not echo.is_closed
 
 
+@pytest.mark.parametrize(("line", "cause"), [("PSOT /", "method"), ("GET /?a=ü", "url")])
+def test_mistyped_request_has_its_cause(http, line, cause):
+    status, _, body = send(http, f"{line} HTTP/1.1", "Host: a")
+    assert (status, cause in json.loads(body)["detail"]) == (400, True)
+
+
 def test_header_has_its_first_value_without_surrounding_space(echo):
     reply = echo.send(b"GET / HTTP/1.1\r\nHost: a\r\nx-NAME: \tb c \r\nX-Name: d\r\n\r\n")
     assert json.loads(reply.partition(b"\r\n\r\n")[2])[1] == "b c"
