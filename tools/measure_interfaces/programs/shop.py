@@ -20,7 +20,7 @@ app, recorded = App("shop"), App("recorded", history=True)
 queue = Client()
 approval, inbox = Signal("approval", bool), Signal("inbox", str, repeats=True)
 _BATCHED_JOBS = 5_000
-_TURNS = 20
+_TURNS = 50
 _jobs: list[TaskJob[Any]] = []
 
 
