@@ -11,7 +11,7 @@ from tools.measure_interfaces.rows import clients, commands, frameworks, typed_t
 from tools.measure_interfaces.setup import Row, Setup
 
 ROWS = [*typed_tasks.ROWS, *clients.ROWS, *frameworks.ROWS, *web.ROWS, *commands.ROWS]
-_LINE = "{:26}{:>24}{:>24}{:>8}  {}"
+_LINE = "{:26}{:>24}{:>26}{:>8}  {}"
 
 
 def measure(row: Row, rounds: int, seed: int) -> list[float]:

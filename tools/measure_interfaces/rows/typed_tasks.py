@@ -94,7 +94,7 @@ ROWS = [
         for kind in ("json", "dataclass", "model")
     ),
     *(
-        Row(f"tasks.run.{name}", partial(_run_task, tube), "a plain handler", run_handler, 200)
+        Row(f"tasks.run.{name}", partial(_run_task, tube), "a plain handler", run_handler, 100)
         for name, tube in [
             ("async", "shop.charge"),
             ("sync", "shop.charge_sync"),
