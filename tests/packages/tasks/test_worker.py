@@ -115,7 +115,7 @@ def test_tube_option_selects_tasks(app, queue, start):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("arguments", [[], ["--burst"], ["--max-jobs", "60"]])
-def test_300_tasks_have_three_processes(app, queue, start, arguments):
+def test_300_tasks_have_one_process(app, queue, start, arguments):
     jobs = [queue.put(f"{app.name}.pid{number}", "{}") for number in range(297)]
     worker = start("shop:app", *arguments, more=297)
     with ThreadPoolExecutor() as pool:
@@ -124,8 +124,8 @@ def test_300_tasks_have_three_processes(app, queue, start, arguments):
         if "--burst" not in arguments:
             worker.send_signal(signal.SIGTERM)
     status, log = end.result()
-    assert (status, "running 3 processes" in log) == (0, True)
-    assert len(pids) >= 5 if "--max-jobs" in arguments else len(pids) <= 3
+    assert (status, "processes" in log) == (0, False)
+    assert len(pids) >= 5 if "--max-jobs" in arguments else len(pids) == 1
 
 
 @pytest.mark.extended

@@ -14,7 +14,7 @@ The invariants are checked in these modules, and in those that they call:
 - `__init__.py`: I1-I14, I20-I22, I34-I37, I42, I52, I53, I61-I63, I65
 - `recorded_calls.py`: I13, I14, I16, I46, I47, I57
 - `final/convergence.py`: I15, and recovery from faults
-- `compare.py`: I17-I19, I21-I33, I45, I48-I51, I71, I72, I75, I76, I87
+- `compare.py`: I17-I19, I21-I33, I45, I48-I51, I71, I72, I75, I76, I87, I88
 - `raftd/lab/sim/auto_membership/`: I38-I41
 - `bodies.py`: I43, I44, I54, I60
 - `final/damaged_jobs.py`: I54, I55, I59
