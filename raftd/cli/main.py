@@ -53,9 +53,9 @@ from raftd.cli.testing.chaos import chaos
 from raftd.cli.testing.demo import demo
 from raftd.cli.testing.sim import sim
 from raftd.common import exit_signals
-from raftd.common.diagnostics import handle_errors
 from raftd.common.errors import CommandRefused, describe_linux_requirement
 from raftd.common.system import IS_LINUX
+from raftd.common.terminal.diagnostics import handle_errors
 
 #: All commands by purpose, in the order of `raftd --help` and of the reference.
 SECTIONS: dict[str, list[click.Command]] = {

@@ -13,8 +13,7 @@ The modules can be read in any order:
 - `clock.py` defines the interfaces that real and simulated clocks implement.
 - `note.py` and `histogram.py` carry log messages and measurements out of code that performs no I/O.
   They must remain free of clocks, files and randomness.
-- `diagnostics.py`, `number_options.py`, `exit_signals.py`, `console_width.py` and `reporting.py`
-  support commands that run in a terminal.
+- `terminal/`, `exit_signals.py` and `reporting.py` support commands that run in a terminal.
 - `slots.py` keeps the attributes of large classes fast.
 - `new_files.py` keeps commands from overwriting a file.
 """

@@ -38,7 +38,7 @@ USED = [
         ("_max_workers", "_shutdown"),
     ),
     ("raftd.work.runners.awaits", "asyncio:Task", ("_log_traceback",)),
-    ("raftd.tasks.workflows.branches", "asyncio:Task", ("_exception", "_fut_waiter")),
+    ("raftd.tasks.workflows.branches", "asyncio:Task", ("_callbacks", "_exception", "_fut_waiter")),
     ("raftd.tasks.workflows.branches", "asyncio.tasks:_GatheringFuture", ("_children",)),
     ("raftd.work.startup.launch", "queue", ("_PySimpleQueue",)),
     ("raftd.client.drivers.mailbox", "_thread:RLock", ("_is_owned",)),

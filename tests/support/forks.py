@@ -236,7 +236,7 @@ if __name__ == "__main__":
 
     import raftd.cli.cluster.status
     import raftd.client.blocking
-    import raftd.common.console_width
+    import raftd.common.terminal.console_width
     import raftd.server.daemon.process
     import raftd.server.daemon.service
     import raftd.server.listeners.runtime.log_format

@@ -8,8 +8,8 @@ from raftd.cli.backups.passphrase import passphrase_option, read_passphrase
 from raftd.cli.support.argument_types import is_specified
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.output import progress_bar
-from raftd.common.diagnostics import warn
 from raftd.common.errors import CommandRefused
+from raftd.common.terminal.diagnostics import warn
 lazy from raftd.server.backups.rotation import Backup
 
 #: The exit status after a backup of a running cluster that lacks jobs.

@@ -3,7 +3,7 @@
 import click
 
 from raftd.cli.support.argument_types import find_secret, read_secret_file
-from raftd.common.diagnostics import warn
+from raftd.common.terminal.diagnostics import warn
 from raftd.common.textfile import TextFileError
 
 passphrase_option = click.option(

@@ -6,7 +6,7 @@ from raftd.cli.backups.passphrase import passphrase_option, read_passphrase
 from raftd.cli.support.directory_options import directory_options, find_directory
 from raftd.cli.support.new_cluster import member_address, print_next_steps
 from raftd.cli.support.output import progress_bar
-from raftd.common.diagnostics import warn
+from raftd.common.terminal.diagnostics import warn
 
 
 @click.command(short_help="Create a new cluster from a backup.")

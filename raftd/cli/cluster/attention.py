@@ -9,9 +9,9 @@ from msgspec.structs import asdict
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.output import JsonFormat, json_rows, print_rows
 from raftd.client.calls.rights import ReadRights
-from raftd.common.diagnostics import handle_errors, print_error
 from raftd.common.errors import CommandRefused
 from raftd.common.reporting import printable
+from raftd.common.terminal.diagnostics import handle_errors, print_error
 from raftd.protocol.schema.users import Right
 from raftd.protocol.wire.client import (
     AttentionFound,

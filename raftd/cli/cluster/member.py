@@ -14,8 +14,8 @@ from raftd.cli.support.output import create_console, json_object, print_json
 from raftd.cli.support.tables import print_table
 from raftd.common.addresses import SLOTS, format_address
 from raftd.common.errors import CommandRefused, RaftdError
-from raftd.common.number_options import Number
 from raftd.common.reporting import format_command, format_exact_seconds
+from raftd.common.terminal.number_options import Number
 from raftd.protocol.connection.admin import NoReply
 from raftd.protocol.connection.url import DEFAULT_PORT
 from raftd.protocol.wire import client as w

@@ -20,9 +20,9 @@ from raftd.cli.support.output import (
 from raftd.cli.support.tables import print_table
 from raftd.client.core.node_choice import find_client_addresses
 from raftd.common.addresses import format_address
-from raftd.common.diagnostics import print_error
 from raftd.common.errors import CommandRefused, RaftdError
 from raftd.common.reporting import Progress, describe_jobs, format_exact_seconds
+from raftd.common.terminal.diagnostics import print_error
 from raftd.protocol.connection.admin import AdminConnection
 from raftd.protocol.connection.url import HostPort
 from raftd.protocol.wire import client as w

@@ -5,7 +5,7 @@ import click
 from raftd.cli.support.argument_types import ID
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.client.errors import NotFound
-from raftd.common.diagnostics import print_error
+from raftd.common.terminal.diagnostics import print_error
 
 
 @click.command(short_help="Cancel jobs.")

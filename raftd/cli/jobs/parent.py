@@ -11,7 +11,7 @@ from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_options import key_option, new_job_options
 from raftd.cli.support.job_output import print_body, to_json_fields
 from raftd.cli.support.output import JsonFormat, json_rows, stream_rows
-from raftd.common.number_options import Number
+from raftd.common.terminal.number_options import Number
 
 
 @click.group()

@@ -15,10 +15,10 @@ from raftd.cli.support.job_options import key_option, new_job_options
 from raftd.cli.support.output import progress_bar
 from raftd.cli.support.times import parse_time
 from raftd.client.errors import OutcomeUnknown, TooLarge
-from raftd.common.diagnostics import warn
 from raftd.common.errors import CommandRefused, RaftdError
 from raftd.common.limits import MAX_PUT_BYTES
-from raftd.common.number_options import SECONDS, Number
+from raftd.common.terminal.diagnostics import warn
+from raftd.common.terminal.number_options import SECONDS, Number
 from raftd.common.textfile import find_encoding_problem, read_raw_lines
 lazy from raftd.client.blocking import Client
 

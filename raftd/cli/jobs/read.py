@@ -5,8 +5,8 @@ from msgspec import Raw
 
 from raftd.cli.support.argument_types import ID
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
-from raftd.common.number_options import SECONDS
 from raftd.common.reporting import printable_json
+from raftd.common.terminal.number_options import SECONDS
 
 
 @click.command(short_help="Print the values of a job's step.")

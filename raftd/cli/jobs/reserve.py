@@ -8,10 +8,10 @@ from raftd.cli.support.argument_types import is_specified
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_output import format_children, format_headers, print_body, to_json_fields
 from raftd.cli.support.output import json_object, print_json
-from raftd.common.diagnostics import print_error
 from raftd.common.errors import CommandRefused
-from raftd.common.number_options import SECONDS
 from raftd.common.reporting import format_exact_seconds, printable
+from raftd.common.terminal.diagnostics import print_error
+from raftd.common.terminal.number_options import SECONDS
 
 _FIELDS = ("id", "token", "tube", "priority", "ttr", "time_limit", "attempts", "headers", "body")
 _WORKFLOW_FIELDS = ("group", "parent", "children")

@@ -6,8 +6,8 @@ from raftd.cli.support.argument_types import ID, is_specified
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_output import OUTCOME_TEXTS, print_body
 from raftd.client.errors import TimedOut
-from raftd.common.diagnostics import print_error
-from raftd.common.number_options import SECONDS
+from raftd.common.terminal.diagnostics import print_error
+from raftd.common.terminal.number_options import SECONDS
 
 _EXIT_STATUSES = {"dead": 3, "cancelled": 4, "expired": 5, "removed": 6}
 _RESULT_GONE_STATUS = 7

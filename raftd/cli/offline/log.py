@@ -4,7 +4,7 @@ import click
 
 from raftd.cli.support.directory_options import data_directory, open_file_system
 from raftd.cli.support.output import JsonFormat, json_rows, stream_rows
-from raftd.common.diagnostics import print_error
+from raftd.common.terminal.diagnostics import print_error
 
 
 @click.group(short_help="Inspect a node's data directory.")

@@ -5,7 +5,7 @@ from rich.text import Text
 
 from raftd.cli.support.output import create_console, format_size
 from raftd.cli.support.tables import format_table
-from raftd.common.console_width import ensure_width
+from raftd.common.terminal.console_width import ensure_width
 from raftd.server.backups.verify import find_start_problems
 from raftd.server.storage.bodies import body_path
 from raftd.server.storage.filesystem import FileSystem

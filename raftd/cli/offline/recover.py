@@ -4,8 +4,8 @@ import click
 
 from raftd.cli.support.directory_options import directory_options, find_directory
 from raftd.cli.support.new_cluster import member_address, print_next_steps
-from raftd.common.diagnostics import warn
 from raftd.common.errors import CommandRefused
+from raftd.common.terminal.diagnostics import warn
 
 
 @click.command(short_help="Diagnose and repair a node's data directory.")

@@ -21,8 +21,8 @@ from raftd.cli.support.output import (
 from raftd.cli.support.tables import print_table
 from raftd.cli.support.times import format_time, parse_time
 from raftd.client.errors import NotFound
-from raftd.common.number_options import Number
 from raftd.common.reporting import format_exact_seconds
+from raftd.common.terminal.number_options import Number
 from raftd.protocol.wire.schedule_document import ScheduleDocument
 lazy from raftd.client import ScheduleInfo
 

@@ -17,7 +17,7 @@ from raftd.client.calls.tubes import set_policies
 from raftd.client.errors import Conflict, NotAuthorized
 from raftd.common.errors import CommandRefused, RaftdError
 from raftd.common.limits import MAX_GROUPS_LISTED, MAX_TUBES_PER_REQUEST
-from raftd.common.number_options import SECONDS, Number
+from raftd.common.terminal.number_options import SECONDS, Number
 from raftd.protocol.schema.figures import Figures
 from raftd.protocol.schema.policy import Policy, forms_cycle
 from raftd.protocol.schema.tube_purposes import is_internal

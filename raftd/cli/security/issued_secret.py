@@ -7,7 +7,6 @@ from contextlib import contextmanager
 
 import click
 
-from raftd.common.diagnostics import warn
 from raftd.common.errors import (
     CommandRefused,
     ConfigError,
@@ -17,6 +16,7 @@ from raftd.common.errors import (
 )
 from raftd.common.new_files import write_secret
 from raftd.common.passwords import hash_token, new_token
+from raftd.common.terminal.diagnostics import warn
 
 DEFAULT_TOKEN = "first"
 

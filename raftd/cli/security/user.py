@@ -21,10 +21,10 @@ from raftd.cli.support.argument_types import read_secret
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.output import JsonFormat, json_rows, print_rows
 from raftd.cli.support.tables import print_table
-from raftd.common.diagnostics import warn
 from raftd.common.errors import CommandRefused
 from raftd.common.passwords import MAX_PASSWORD_BYTES, hash_password, new_salt
 from raftd.common.reporting import format_command
+from raftd.common.terminal.diagnostics import warn
 from raftd.protocol.schema.users import (
     AddGrant,
     AddUser,

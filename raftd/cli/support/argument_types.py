@@ -11,8 +11,8 @@ import click
 from click.core import ParameterSource
 
 from raftd.common.addresses import parse_address
-from raftd.common.diagnostics import warn
 from raftd.common.errors import CommandRefused
+from raftd.common.terminal.diagnostics import warn
 from raftd.common.textfile import UTF16_MARKS, read_all, read_lines
 from raftd.protocol.connection.url import HostPort
 from raftd.protocol.connection.url_parameters import without_secrets

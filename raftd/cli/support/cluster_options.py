@@ -18,7 +18,7 @@ from raftd.cli.support.argument_types import Callback, Decorator, parse_endpoint
 from raftd.client.errors import NotFound, ResultGone
 from raftd.common.addresses import format_address
 from raftd.common.errors import CommandRefused, ConfigError, NodeUnreachable, RaftdError
-from raftd.common.number_options import Number
+from raftd.common.terminal.number_options import Number
 from raftd.protocol.connection.admin import AdminConnection, connect_to_any
 from raftd.protocol.connection.credentials import CredentialFiles, parse_credentials
 from raftd.protocol.connection.tls import TlsFiles, parse_tls_files

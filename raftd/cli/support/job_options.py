@@ -3,7 +3,7 @@
 import click
 
 from raftd.cli.support.argument_types import ID, PRIORITY, Decorator, combine_options
-from raftd.common.number_options import SECONDS, Number
+from raftd.common.terminal.number_options import SECONDS, Number
 
 token_option = click.option(
     "--token", type=ID, required=True, help="Token printed by `raftd reserve` for the job."

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import click
 
 from raftd.cli.support.output import progress_bar
-from raftd.common.diagnostics import warn
+from raftd.common.terminal.diagnostics import warn
 lazy from raftd.cli.moving.tally import MoveTally
 
 #: Minimum time in seconds between the lines that replace a progress bar in a log.

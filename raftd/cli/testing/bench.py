@@ -9,7 +9,7 @@ import click
 
 from raftd.cli.support.argument_types import is_specified
 from raftd.cli.support.output import create_console
-from raftd.common.number_options import Number
+from raftd.common.terminal.number_options import Number
 
 _AGAINST_HELP = (
     "Another server to measure in alternating rounds. Can be repeated. Servers that are not "

@@ -3,7 +3,7 @@
 import click
 
 from raftd.cli.support.output import create_console
-from raftd.common.number_options import Number
+from raftd.common.terminal.number_options import Number
 
 
 @click.command(short_help="Test real nodes under random faults.")

@@ -13,8 +13,8 @@ from rich.table import Table
 
 from raftd.client.blocking import Client
 from raftd.common.addresses import format_address
-from raftd.common.console_width import ensure_width
 from raftd.common.errors import LocalError
+from raftd.common.terminal.console_width import ensure_width
 from raftd.lab.workload import Workload
 from raftd.testing.local_cluster import LocalCluster, wait_for
 

@@ -26,8 +26,8 @@ from rich.table import Table
 from twisted.internet import reactor as _reactor
 from twisted.internet.threads import blockingCallFromThread
 
-from raftd.common.console_width import ensure_width
 from raftd.common.errors import LoadError, LocalError
+from raftd.common.terminal.console_width import ensure_width
 from raftd.lab.bench.loaders.generator import CONNECTIONS
 from raftd.lab.bench.servers import COMPARISON_SERVERS
 from raftd.lab.bench.servers.base import NotInstalled, Server

@@ -132,8 +132,6 @@ def _count_backlog(spec: Spec) -> int:
 
 def check_job_count(server: Server, spec: Spec, results: list[LoadResult]) -> None:
     """Raise LocalError unless the server's job count matches the completed puts and deletes."""
-    if spec.work == "work":  # the number of preloaded jobs is unknown here
-        return
     completed = sum(result.completed for result in results)
     unanswered = sum(result.unanswered for result in results)
     if spec.work == "backlog":

@@ -19,9 +19,9 @@ from rich.console import Console
 from rich.table import Table
 
 from raftd.client.blocking import Client
-from raftd.common.console_width import ensure_width
 from raftd.common.errors import LoadError
 from raftd.common.limits import MAX_JOBS_PER_OPERATION, MAX_JOBS_PER_PUT
+from raftd.common.terminal.console_width import ensure_width
 from raftd.lab.bench.capacity.usage import SlowestPing
 from raftd.lab.bench.host import show_python
 from raftd.lab.bench.loaders.connection import REPLY_TIMEOUT_S

@@ -29,8 +29,8 @@ from twisted.internet import reactor as _reactor
 from twisted.logger import LogEvent, globalLogPublisher
 
 from raftd.common import exit_signals
-from raftd.common.console_width import ensure_width
 from raftd.common.errors import LocalError, StorageError
+from raftd.common.terminal.console_width import ensure_width
 from raftd.lab.chaos.control_clients import ControlWorkload
 from raftd.lab.chaos.policy_clients import PolicyWorkload
 from raftd.lab.chaos.proxy import Pair, Proxy

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import click
 
-from raftd.common.number_options import SECONDS, Number
+from raftd.common.terminal.number_options import SECONDS, Number
 
 _MAX_PROCESSES = 256
 _MAX_CONCURRENCY = 1_000

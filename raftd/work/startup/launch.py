@@ -24,10 +24,10 @@ from raftd.client import Client, internal
 from raftd.client.calls.jobs import check_subscription
 from raftd.client.core.connection import check_name
 from raftd.client.errors import RaftdError, Refused, Unreachable, describe_error
-from raftd.common.diagnostics import handle_errors
 from raftd.common.errors import CommandRefused, describe_linux_requirement
 from raftd.common.reporting import printable
 from raftd.common.system import IS_LINUX
+from raftd.common.terminal.diagnostics import handle_errors
 from raftd.protocol.connection.url import url_or_default
 from raftd.protocol.connection.url_parameters import resolve_files
 from raftd.work.control import start_daemon

@@ -10,8 +10,8 @@ from django.db import connections
 from django.utils.log import RequireDebugTrue
 from msgspec.structs import replace
 
-from raftd.common.diagnostics import handle_errors
 from raftd.common.errors import ConfigError
+from raftd.common.terminal.diagnostics import handle_errors
 from raftd.django.api import signals, task_backends
 from raftd.django.backend import RaftdBackend
 from raftd.protocol.connection.credentials import parse_credentials

@@ -19,7 +19,7 @@ from rich.table import Table
 
 from raftd.client.blocking import Client
 from raftd.common.addresses import format_address
-from raftd.common.console_width import ensure_width
+from raftd.common.terminal.console_width import ensure_width
 from raftd.lab.bench.host import show_python
 from raftd.lab.bench.loaders.connection import REPLY_TIMEOUT_S, LoadConnection, unexpected_reply
 from raftd.lab.bench.loaders.http import HttpConnection

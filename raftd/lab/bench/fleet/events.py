@@ -16,9 +16,9 @@ from rich.table import Table
 
 from raftd.client.blocking import Client
 from raftd.common.addresses import format_address
-from raftd.common.console_width import ensure_width
 from raftd.common.errors import LocalError, RaftdError
 from raftd.common.system.processes import adjust_descriptor_limit
+from raftd.common.terminal.console_width import ensure_width
 from raftd.lab.bench.fleet.workers import TUBE, Fleet
 from raftd.lab.bench.servers.production import ProductionServer
 from raftd.testing.local_cluster import wait_for

@@ -9,8 +9,7 @@ time.
 | put | a put |
 | cycle | a put, a reserve and a delete on the same connection |
 | handoff | a put at one node, then a reserve and a delete at another |
-| work | a reserve and a delete of a job that was put before the measurement |
-| backlog | the same, but a connection requests jobs in batches of at least half of `in_flight` |
+| backlog | a reserve and a delete of a job that was put before, in batches of half of `in_flight` |
 
 Individual jobs are not tracked, so handoff latency is measured from the oldest outstanding put to
 the next completed delete.
@@ -42,7 +41,7 @@ _NS = 1_000_000_000
 LATENCY_UNIT_S = 1e-5
 _UNIT_NS = 10_000
 
-Work = Literal["put", "cycle", "handoff", "work", "backlog"]
+Work = Literal["put", "cycle", "handoff", "backlog"]
 Protocol = Literal[
     "beanstalkd", "raftd", "http", "nats", "amqp", "postgresql", "redis", "redis-wait"
 ]
@@ -150,7 +149,7 @@ class _Load:
         self._producers.rotate(-1)
 
     def _start(self, client: _Client, count: int, at_ns: int) -> None:
-        if client.work in ("work", "backlog"):
+        if client.work == "backlog":
             client.connection.reserve(count)
         else:
             client.connection.put(count)
@@ -170,8 +169,6 @@ class _Load:
             elif client.work == "cycle":
                 if puts:
                     connection.reserve(puts)
-                self._complete(client.start_times_ns, deletes, client)
-            elif client.work == "work":
                 self._complete(client.start_times_ns, deletes, client)
             elif client.work == "backlog":
                 self._complete(client.start_times_ns, deletes, None)

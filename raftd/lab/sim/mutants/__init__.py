@@ -23,7 +23,6 @@ from raftd.lab.sim.mutants import (
     snapshots,
     storage,
     tracking,
-    tube_sets,
     workflows,
 )
 from raftd.lab.sim.mutants.registry import (
@@ -56,6 +55,5 @@ __all__ = [
     "snapshots",
     "storage",
     "tracking",
-    "tube_sets",
     "workflows",
 ]

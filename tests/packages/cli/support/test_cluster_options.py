@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from raftd.cli.main import main
 from raftd.cli.support.cluster_options import cluster_options
-from raftd.common.diagnostics import handle_errors
+from raftd.common.terminal.diagnostics import handle_errors
 from raftd.protocol.connection.tls import TlsFiles
 
 CONFIG = """

@@ -4,7 +4,6 @@ import click
 import pytest
 
 from raftd.cli.main import main
-from raftd.common.diagnostics import handle_errors
 from raftd.common.errors import (
     CommandRefused,
     LocalError,
@@ -13,6 +12,7 @@ from raftd.common.errors import (
     NodeUnreachable,
     NoReply,
 )
+from raftd.common.terminal.diagnostics import handle_errors
 
 
 @pytest.mark.parametrize(
