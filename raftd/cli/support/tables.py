@@ -9,7 +9,7 @@ lazy from rich.cells import cell_len
 lazy from rich.text import Text
 
 from raftd.cli.support.output import create_console, printable_text
-lazy from raftd.common.console_width import ensure_width
+lazy from raftd.common.terminal.console_width import ensure_width
 
 #: The margin on each side of a table with a rule.
 _MARGIN = "  "
@@ -49,6 +49,9 @@ def format_table(
     """
     cells = [[printable_text(str(cell)) for cell in row] for row in (headings, *rows)]
     widths = [min(width, max(map(_measure, column))) for column in zip(*cells, strict=True)]
+    spare = width - gap * (len(widths) - 1)
+    if sum(widths) > spare and sum(map(_measure_words, zip(*cells, strict=True))) > spare:
+        gap = 1  # narrow gaps are easier to read than broken names and numbers
     # A column keeps room for one wide character.
     while sum(widths) + gap * (len(widths) - 1) > width and max(widths) > 2:
         widths[widths.index(max(widths))] -= 1
@@ -70,6 +73,11 @@ def _measure(text: str) -> int:
     if text.isascii() and "\n" not in text:
         return len(text)
     return max(map(cell_len, text.split("\n")))
+
+
+def _measure_words(texts: Iterable[str]) -> int:
+    """Return the width of the longest word."""
+    return max(map(_measure, " ".join(texts).split()), default=0)
 
 
 def _wrap(text: str, width: int) -> list[str]:

@@ -24,6 +24,14 @@ def test_the_widest_column_is_wrapped_and_loses_no_text():
     ]
 
 
+def test_gaps_shrink_before_a_word_is_broken():
+    rows = [("shop.send_invoice", 1, "9ms/27ms")]
+    assert format_table(("tube", "blocked", "run"), rows, [], 34, gap=3) == [
+        "tube              blocked run",
+        "shop.send_invoice 1       9ms/27ms",
+    ]
+
+
 def test_a_table_with_a_rule_has_margins(capsys):
     print_table(("tube", "ready"), [("mail", 3)], ["ready"], has_rule=True)
     assert capsys.readouterr().out == f"\n  tube   ready\n {'─' * 14}\n  mail       3\n\n"
