@@ -23,8 +23,8 @@ The rules:
 - Every start imports all declarations. Commands therefore import large modules (Rich, YAML,
   OpenSSL, Twisted and the state machine) and modules that need Unix only when they run.
   `main.py` disables the commands that the operating system cannot run.
-- A command reports a failure by raising an exception. `raftd/common/terminal/diagnostics.py` turns it into
-  a message and an exit status.
+- A command reports a failure by raising an exception. `raftd/common/terminal/diagnostics.py`
+  turns it into a message and an exit status.
 
 Read `main.py` first, then `jobs/bury.py` as a small example, then `support/cluster_options.py`,
 which turns `--url` and `--config` into a connection.
