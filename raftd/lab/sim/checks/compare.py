@@ -8,9 +8,10 @@ from typing import Any
 
 import msgspec
 
-from raftd.lab.sim.model import budgets, dependencies, groups, policies, tube_sets
+from raftd.lab.sim.model import budgets, dependencies, groups, policies
 from raftd.lab.sim.model.queue import Model
 from raftd.lab.sim.model.sessions import unfinished
+from raftd.lab.sim.model.tubes import tube_sets
 from raftd.protocol.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL
 from raftd.server.jobs.machine import StateMachine
 from raftd.server.jobs.model.job import Job, JobState

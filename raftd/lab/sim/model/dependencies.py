@@ -8,10 +8,11 @@ A job has the id of its `parent` and of its `replacement` until it ends, or 0. A
 from itertools import count
 from typing import Any
 
-from raftd.lab.sim.model import sizes, tracking, tube_expiry
+from raftd.lab.sim.model import sizes, tracking
 from raftd.lab.sim.model.auth import users as access
 from raftd.lab.sim.model.auth.users import NOT_FOUND, Key, Refusal
 from raftd.lab.sim.model.steps import headroom
+from raftd.lab.sim.model.tubes import tube_expiry
 
 WAITING_MS = 1 << 60
 _WORKFLOW_ENDINGS_LEVEL = 9

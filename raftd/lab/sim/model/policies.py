@@ -10,7 +10,7 @@ from typing import Any
 from zlib import crc32
 
 from raftd.lab.sim.model import dependencies, groups, history, tracking
-from raftd.lab.sim.model import tube_expiry as leases
+from raftd.lab.sim.model.tubes import tube_expiry as leases
 
 # Reply tags (`raftd/protocol/schema/replies.py`).
 TUBE_FULL, POLICIES_SET, POLICY_REFUSED, REPLAYED = 31, 32, 33, 34

@@ -24,14 +24,14 @@ from raftd.lab.sim.model import (
     reachability,
     schedules,
     tracking,
-    tube_sets,
 )
 from raftd.lab.sim.model import sessions as clients
-from raftd.lab.sim.model import tube_expiry as leases
 from raftd.lab.sim.model.auth import required_rights as rights
 from raftd.lab.sim.model.auth import users as access
 from raftd.lab.sim.model.puts import PutFields
 from raftd.lab.sim.model.steps import checkpoints, headroom
+from raftd.lab.sim.model.tubes import tube_expiry as leases
+from raftd.lab.sim.model.tubes import tube_sets
 
 # Tags of payloads, commands and replies (`raftd/protocol/schema/commands.py` and `replies.py`).
 BATCH, OPEN_GATEWAY, CLOSE_GATEWAY, SETTINGS, DISK_SPACE, FEATURES, DIRECTORY, TICK = range(1, 9)

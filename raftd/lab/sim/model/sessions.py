@@ -29,13 +29,12 @@ from raftd.lab.sim.model import (
     puts,
     schedules,
     tracking,
-    tube_expiry,
-    tube_sets,
 )
 from raftd.lab.sim.model.auth import erasure
 from raftd.lab.sim.model.auth import required_rights as rights
 from raftd.lab.sim.model.auth import users as access
 from raftd.lab.sim.model.steps import checkpoints, headroom
+from raftd.lab.sim.model.tubes import tube_expiry, tube_sets
 
 # Tags of operations and their replies (docs/reference/protocol.md).
 PUT, RESERVE, SUBSCRIBE, FLOW, CANCEL, DELETE, RELEASE, FAIL, BURY, TOUCH = range(1, 11)

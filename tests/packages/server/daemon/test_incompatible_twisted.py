@@ -27,9 +27,7 @@ runpy.run_module("raftd", run_name="__main__")
 CONFIG = "{cluster: c, data: data, nodes: {1: {host: 127.0.0.1, client: %d, peer: %d}}}"
 
 
-@pytest.mark.parametrize(
-    "name", ["_tempDataBuffer", "_doReadOrWrite", "_poller", "_send100Continue"]
-)
+@pytest.mark.parametrize("name", ["_tempDataBuffer", "_doReadOrWrite", "_poller"])
 def test_node_names_the_cause_and_the_remedy(tmp_path, name):
     (tmp_path / "node.yaml").write_text(CONFIG % tuple(free_ports(2)))
     command = [

@@ -1,0 +1,1 @@
+"""The models of what keeps a tube in use: its lease, and the sets that subscriptions share."""
