@@ -1,4 +1,8 @@
-"""Create the data directory of a new cluster from a backup."""
+"""Create the data directory of a new cluster from a backup.
+
+A restored cluster starts with one member and a new cluster ID. Otherwise, the members that were not
+restored could elect a leader with an empty log.
+"""
 
 import os
 from collections.abc import Callable, Iterator

@@ -8,6 +8,9 @@ The records of one chord form a result set, and are evicted together (`container
 The result set belongs to a *store*: the tube `results;NAME` and the tubes `results;NAME;…`. Its
 eviction leaves a *tombstone* record in the store. While that exists, new records for the result set
 are discarded.
+
+Records remain jobs to clients so that the operations for unique jobs can read them, and so that
+large results benefit from body files.
 """
 
 from functools import lru_cache

@@ -5,6 +5,9 @@ deleted. The estimate is an upper bound even for a state that was loaded from a 
 no objects are shared. It omits about 15 KB that an empty state needs too. The audit log, the
 outcomes of removed jobs and the records of completed schedules have their own bounds, and do not
 count toward the limit.
+
+Large bodies that a node has not yet written to disk do not count either, because they differ
+between nodes. A node with too many of them rejects the puts of its own clients.
 """
 
 from raftd.server.jobs.capacity import abandoned_sets, sizes

@@ -4,6 +4,10 @@ Records are kept data like results: they expire after the policy's `retain_ms`, 
 they exceed their budget (`capacity/budgets.py`). Their owner is their tube, so that a busy tube
 cannot displace the history of a quiet one. A draft is part of its job instead: it counts toward the
 memory limit, and is never evicted.
+
+A record has only the start of its job's body, because the whole body would keep its body file
+alive. Each node moves large bodies to files at another time, so that start is copied at the put,
+when all nodes still have it. Evicting this copy would leave a later record without a body.
 """
 
 from collections.abc import Iterator

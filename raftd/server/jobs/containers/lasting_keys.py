@@ -2,6 +2,9 @@
 
 A job holds such a key from its put until some time after its end, whatever happens to the job and
 to the policy of its tube. The keys count toward the memory limit like jobs, and are never evicted.
+
+A cluster that forgot a key would run a repeated request again, whereas a full cluster only rejects
+it.
 """
 
 from msgspec import Struct

@@ -5,6 +5,8 @@ removed items, stalling all nodes at the same log entry. This collection deletes
 instead. The items are kept in sorted pages of up to `PAGE_ITEMS` items. Adding and removing use
 binary search for the page and for the position in it, and move at most one page in memory. A
 thousand pages hold up to half a million items.
+
+The sortedcontainers library is similar, but lacks type annotations and fast paths for both ends.
 """
 
 from bisect import bisect_left, bisect_right, insort

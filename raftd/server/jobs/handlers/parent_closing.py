@@ -2,6 +2,9 @@
 
 A parent is *open* while a client adds children, so that it cannot run between two of them. The
 client then closes it. Its timer makes it ready, expires it, or cancels its children one at a time.
+
+A job that ends sets a timer for its parent, which fires at the end of the same entry. Jobs end in
+the middle of other transitions, such as an eviction, where dispatching another job is unsafe.
 """
 
 from raftd.protocol.schema import replies as r

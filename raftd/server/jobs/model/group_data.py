@@ -1,4 +1,8 @@
-"""The data of a tube's groups. `workflows/groups.py` updates it."""
+"""The data of a tube's groups. `workflows/groups.py` updates it.
+
+A group keeps its jobs both by priority and in order of arrival. One index would be smaller, but
+switching `ordered` on would then have to visit every job instead of every group.
+"""
 
 from heapq import nlargest
 from itertools import chain, islice

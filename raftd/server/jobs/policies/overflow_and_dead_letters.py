@@ -2,6 +2,9 @@
 
 Each can cause the other: a full tube can dead-letter its oldest jobs, and a dead letter can make a
 full dead letter tube drop its oldest jobs.
+
+Overflow evicts the least urgent jobs, oldest first, because they are at the end of the ready queue.
+Finding the oldest job overall would require another index.
 """
 
 from collections.abc import Iterator, Mapping

@@ -8,6 +8,8 @@ Each transition finishes the whole run before the next transition begins. This m
 state, replies and events as one job at a time (I75). A run therefore ends wherever one job can
 affect what happens to the next, and this module lists those cases. A new feature with such an
 effect needs a case here, and its jobs in `tests/packages/server/jobs/test_runs.py`.
+
+A separate fast path would spare single jobs a few percent, but would have to repeat every rule.
 """
 
 from collections.abc import Iterable, Sequence

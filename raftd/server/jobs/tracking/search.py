@@ -3,6 +3,8 @@
 Each page scans the next jobs in id order, or the next records of a tube's history. A job that
 matches during the whole search is therefore found exactly once. A search that concerns few jobs
 scans only these (`tube_jobs.py`).
+
+There is no index: it would cost memory and time for every put, whereas searches are rare.
 """
 
 from collections.abc import Callable, Container, Iterator

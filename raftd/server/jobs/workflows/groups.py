@@ -8,6 +8,9 @@ removed.
 Each function for a job event updates the job's group and then calls `_refresh`, which alone decides
 which jobs are blocked. Callers skip these functions if the tube has no groups. Only the next job of
 each group is indexed for dispatching, so a long group does not slow down the others.
+
+Rules do not limit jobs without a group. They have nothing in common that could need an order, and
+`concurrency` already limits a whole tube.
 """
 
 from collections.abc import Iterator

@@ -2,6 +2,10 @@
 
 A mailbox is the checkpoint `mailbox:NAME`, and its values are `signal:NAME`, `signal#2:NAME`, and
 so on without a gap. In a successor, the value of the mark is the id of the first job of the chain.
+
+Reading a mailbox stores nothing, so each attempt reads the same values in the same order. The
+worker reports how many it has read only when it deletes the job, so the same entry can pass the
+others to a successor.
 """
 
 from bisect import bisect_left

@@ -8,6 +8,8 @@ ends.
 A parent is *open* until its client has finished adding children, and closes it. It has one timer,
 which removes it if it stays open for too long. Later, the timer makes the parent ready, or cancels
 the next child of a cancelled parent (`handlers/parent_closing.py`).
+
+If a replacement did not wait, two jobs with the same unique key could run at the same time.
 """
 
 from array import array

@@ -1,4 +1,10 @@
-"""A node without data, which waits until it can join a cluster or bootstrap a new one."""
+"""A node without data, which waits until it can join a cluster or bootstrap a new one.
+
+The right to an initial ID belongs to a process, not to a disk. The bootstrapping node records
+random directory IDs that the other initial nodes keep only in memory, so a disk image cannot claim
+the same node ID again. A node that restarts before storing its ID is replaced like a lost node. If
+that happens to too many nodes, the others give up their unused IDs and the bootstrap starts again.
+"""
 
 from collections.abc import Callable
 from functools import partial

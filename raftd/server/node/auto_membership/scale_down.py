@@ -1,6 +1,9 @@
 """Removal of members whose machines no longer exist.
 
 A stopped or partitioned machine keeps its DNS name. A pod that was scaled down does not.
+
+Signals cannot distinguish a scale-down from a restart, and a timeout cannot distinguish it from a
+network partition. Querying the Kubernetes API would require credentials.
 """
 
 from collections.abc import Callable

@@ -5,6 +5,10 @@ files. For damaged files, see `file_repair.py`.
 
 One task runs at a time. It is a generator that yields each disk operation and receives its result,
 and the node keeps applying entries in between.
+
+The node writes body files itself, independently of snapshots. Its memory then does not depend on
+the interval between snapshots, also while it replays the log, and the snapshot process need not
+report locations back.
 """
 
 from collections.abc import Callable, Generator, Iterable

@@ -4,6 +4,9 @@ The leader reads older entries, or the chunks of a snapshot, from its disk. The 
 own state until the new one is complete, so a failed transfer loses nothing:
 
     chunks received ──▶ complete, durable, verified ──▶ loaded in parts ──▶ installed
+
+A follower remains responsive while it loads a snapshot, so a three-node cluster keeps its leader
+even if the third node is down.
 """
 
 from collections.abc import Callable, Iterator
