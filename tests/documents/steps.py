@@ -186,7 +186,6 @@ STEPS: dict[str, dict[str, Step]] = {
         "raftd import beanstalkd://old.example.com:11300 --follow": Step(
             until="curl --fail localhost:11303/v1/tubes/mail", after="kill $PID; wait $PID || true"
         ),
-        "raftd import --url": Step(replace={"raftd import": "! raftd import"}),
         "raftd grant": Step(
             before="raftd init operator --out token; export RAFTD_TOKEN=$(<token)\n"
             "raftd user add mover"
