@@ -146,7 +146,7 @@ STEPS: dict[str, dict[str, Step]] = {
     },
     "docs/applications/jobs.md": {
         "raftd put reports 2024": Step(before="start_guide jobs"),
-        "raftd jobs reports --state failed": Step(before="retry has_buried_job reports"),
+        "raftd jobs reports --state failed": Step(before="retry has_state 4 buried"),
     },
     "docs/applications/languages.md": {
         "raftd tube set": _NODE,
