@@ -14,8 +14,10 @@ STEP = "step:"
 #: The beginning of a try of a step. It is empty.
 START = "start:"
 #: The end of a try without a result, as JSON: `error`, `kind`, and `delay_ms` unless it is final.
+#: `{"snoozed": true}` instead resets the number of failed tries.
 ERROR = "error:"
 #: A final failure that the task has handled, as JSON: `error`, `kind`, and a child's `outcome`.
+#: `after` is the number of checkpoints that were stored before the failure.
 FAILURE = "failure:"
 #: The value of a signal, as JSON. It is empty if the wait has ended without a value.
 SIGNAL = "signal:"
