@@ -87,6 +87,8 @@ def _select_evicted(queue: Queue, tube: Tube, jobs: int, size_bytes: int) -> lis
         return None
     evicted: list[Job] = []
     cost = queue.costs.eviction
+    # To keep each request short, a put evicts at most about 700 jobs more than it adds. A tube can
+    # exceed its limit by more after the limit was lowered, and then rejects the put.
     max_jobs = jobs + max(0, queue.work_limit - queue.work_units) // cost
     for job in _least_urgent_jobs(queue, tube):
         if (excess_jobs <= 0 and excess_bytes <= 0) or len(evicted) == max_jobs:
