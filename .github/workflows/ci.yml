@@ -40,7 +40,7 @@ jobs:
           - fuzzing
           - compatibility
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # the tests read released versions from the history
           persist-credentials: false
@@ -52,10 +52,10 @@ jobs:
     runs-on: macos-latest
     timeout-minutes: 15
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.15"
       - run: python3 -m tests.documents.quick_start serve twistd serve
