@@ -1,10 +1,12 @@
 """The reference pages agree with the code, and the index lists every page."""
 
+import inspect
 import re
 from importlib import import_module
 
 import pytest
 
+import raftd.client
 from raftd.cli.docs import read_section
 from raftd.tasks import Task, TaskJob, TaskOptions, UsingOptions
 from tests.support.paths import ROOT
@@ -33,6 +35,31 @@ def test_python_api_is_current():
 def test_python_api_describes_each_public_name(module):
     headings = re.findall(r"(?m)^#+ `(\w+)`$", read_section("python-api"))
     assert set(import_module(module).__all__) <= set(headings)
+
+
+@pytest.mark.parametrize("prefix", ["Async", "Twisted"])
+@pytest.mark.parametrize("name", ["Client", "Job", "Jobs", "ParentJob"])
+def test_other_clients_have_the_methods_that_the_python_api_describes(prefix, name):
+    blocking, other = getattr(raftd.client, name), getattr(raftd.client, prefix + name)
+    renamed = {"parent": "parent_job", "close": "stopService"}
+    renamed = renamed if other is raftd.client.TwistedClient else {}
+    for method, function in inspect.getmembers(blocking, inspect.isfunction):
+        if not method.startswith("_"):
+            twin = getattr(other, renamed.get(method, method))
+            assert inspect.signature(twin).parameters.keys() == (
+                inspect.signature(function).parameters.keys()
+            ), method
+
+
+def test_commands_page_names_each_option():
+    for context in generate_reference.walk_commands():
+        if not context.command_path.startswith(generate_reference.LAB_COMMANDS):
+            section = read_section("commands", context.command_path)
+            names = {*re.findall(r"--[\w-]+", section)}
+            options = generate_reference.list_options(context)
+            if any("--url" in option.opts for option in options):
+                names.update(generate_reference.CONNECTION_OPTIONS)
+            assert [option.opts for option in options if names.isdisjoint(option.opts)] == []
 
 
 @pytest.mark.parametrize("kind", [Task, TaskJob])

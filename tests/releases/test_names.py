@@ -7,8 +7,11 @@ import re
 
 import pytest
 
+import raftd.client
+import raftd.testing
 from tests.releases.versions import SUPPORTED, extract_source
 from tests.support.paths import ROOT
+from tools.generate_reference import list_options, walk_commands
 
 pytestmark = pytest.mark.extended
 
@@ -32,12 +35,36 @@ def find_names(text):
                     yield heading * is_option, name
 
 
+def find_command_names():
+    """Yield the names of all commands and options, which the page does not repeat in full."""
+    for context in walk_commands():
+        yield context.command_path, context.info_name
+        for option in list_options(context):
+            yield from ((context.command_path, n) for n in [*option.opts, *option.secondary_opts])
+
+
+def find_async_names(names):
+    """Yield the members of the asyncio classes that the page describes for the blocking classes."""
+    modules = raftd.client, raftd.testing
+    classes = {name: getattr(module, name) for module in modules for name in module.__all__}
+    for heading, name in names:
+        owner = heading.partition(".")[0]
+        twin = re.sub("^(Fake)?", r"\1Async", owner)
+        if twin in classes and hasattr(classes[twin], name):
+            yield f"{twin}.{name}", name
+
+
 @pytest.mark.parametrize("page", PAGES)
 @pytest.mark.parametrize("release", SUPPORTED, ids=str)
 def test_name_exists_or_is_in_the_changelog(tmp_path, release, page):
     path = f"docs/reference/{page}.md"
     released = set(find_names((extract_source(release, tmp_path, path) / path).read_text()))
-    lost = released - set(find_names((ROOT / path).read_text()))
+    current = set(find_names((ROOT / path).read_text()))
+    if page == "commands":
+        current |= set(find_command_names())
+    elif page == "python-api":
+        current |= set(find_async_names(current))
+    lost = released - current
     changed = _NAME.findall(" ".join(re.findall(r"`[^`]+`", (ROOT / "CHANGELOG.md").read_text())))
     assert len(released) > 30
     assert sorted(item for item in lost if item[1] not in changed) == []
