@@ -781,8 +781,8 @@ class TwistedClient(TwistedDriver):
 
         A pattern such as `shop.*` selects all matching tubes that the user may read.
 
-        Case is ignored. `body` and `error` match a substring. A header matches its whole value, or
-        any value if it is "". `state` is `ready`, `delayed`, `reserved`, `buried` or `dead`, which
+        `body` and `error` match a substring in any case. The value of a header must match exactly,
+        and must not be empty. `state` is `ready`, `delayed`, `reserved`, `buried` or `dead`, which
         includes the jobs that died in the tube and were moved. `origin` selects the dead letters
         from that tube. `group` must match exactly, and `parent` selects the children of that job
         that have not ended, or its dead children if `state` is `dead`. The state `failed` is like

@@ -99,7 +99,7 @@ export interface FindOptions {
   body?: string | undefined;
   /** A part of the last error. */
   error?: string | undefined;
-  /** Whole values, or "" for any value. */
+  /** Exact values, which must not be empty. */
   headers?: Readonly<Record<string, string>> | undefined;
   group?: string | undefined;
 }

@@ -108,12 +108,14 @@ def _read_report(
     help="Outcome of finished jobs to list from the history of TUBE, in order of completion.",
 )
 @click.option("--newest-first", is_flag=True, help="List the newest jobs first.")
-@click.option("--body", default="", help="Select jobs whose body contains this text.")
-@click.option("--error", default="", help="Select jobs whose last error contains this text.")
+@click.option("--body", default="", help="Select jobs whose body contains this text, in any case.")
+@click.option(
+    "--error", default="", help="Select jobs whose last error contains this text, in any case."
+)
 @click.option(
     "--error-kind", default="", metavar="ID", help="Select jobs by a kind from `raftd errors`."
 )
-@header_option("Select jobs whose header NAME is VALUE, or has any value if VALUE is empty.")
+@header_option("Select jobs whose header NAME is exactly VALUE.")
 @click.option(
     "--origin", default="", metavar="TUBE", help="Select dead letters with this source tube."
 )
@@ -171,7 +173,7 @@ def jobs(
     cluster: ClusterClient,
     **conditions: Any,
 ) -> None:
-    """List the jobs in TUBE that meet all conditions, oldest first. Texts match in any case.
+    """List the jobs in TUBE that meet all conditions, oldest first.
 
     TUBE can be a pattern such as 'shop.*'. With --replay, --cancel, --delete or --erase, change
     these jobs instead, and print the count. Exit with status 1 if jobs were skipped, or if TUBE is
@@ -183,6 +185,12 @@ def jobs(
         raise click.UsageError(
             "--replay, --cancel, --delete, --erase and --json cannot be combined"
         )
+    # An unset shell variable must not widen the selection.
+    for name, value in conditions.items():
+        if value == "" and is_specified(name):
+            raise click.UsageError(f"--{name.replace('_', '-')} must not be empty")
+    if not all((conditions["headers"] or {}).values()):
+        raise click.UsageError("a search needs the value of each --header")
     conditions["outcome"] = conditions["outcome"] or ""
     if conditions["outcome"] and (replay or cancel or delete):
         raise click.UsageError(
@@ -198,8 +206,6 @@ def jobs(
     if erase:
         if not has_condition or limit is not None:
             raise click.UsageError("--erase needs a condition, and cannot be combined with --limit")
-        if not all((conditions["headers"] or {}).values()):  # as from an unset shell variable
-            raise click.UsageError("--erase needs the value of each --header")
         others = conditions.keys() - {"headers", "newest_first"}
         if not state and not any(conditions[name] for name in others):
             count = cluster.client.erase(tube, headers=conditions["headers"], dry_run=dry_run)

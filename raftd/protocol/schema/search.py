@@ -18,8 +18,8 @@ TubePattern = Annotated[str, ValuesSince(13, lambda name: "*" in name)]
 class Search(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """The jobs in `tube`, which can be a pattern, that meet all conditions that are not empty.
 
-    Case is ignored. `body` and `error` match a substring. A header matches its whole value, or any
-    value if it is empty. The state "dead" selects the dead jobs that are in `tube` or died there.
+    `body` and `error` match a substring in any case. The value of a header must match exactly, and
+    must not be empty. The state "dead" selects the dead jobs that are in `tube` or died there.
     `origin` selects the dead jobs that died in that tube. `group` must match exactly, and
     `parent` selects the children of that job that have not ended, or its dead children in a
     search for dead jobs.

@@ -152,9 +152,15 @@ def _check_results(delete: operations.Delete) -> str:
 
 
 def _check_erase(erase: operations.Erase) -> str:
-    if not all(value for _, value in erase.headers):
-        return "headers: an erasure needs the value of each header"
-    return "" if erase.headers or erase.ids else "headers: an erasure needs headers or ids"
+    if not (erase.headers or erase.ids):
+        return "headers: an erasure needs headers or ids"
+    return _check_header_values("an erasure", erase.headers)
+
+
+def _check_header_values(action: str, headers: operations.Headers) -> str:
+    """Reject an empty value, which usually comes from a variable that is not set."""
+    is_complete = all(value for _, value in headers)
+    return "" if is_complete else f"headers: {action} needs the value of each header"
 
 
 def _check_pattern(name: str, pattern: str) -> str:
@@ -417,6 +423,7 @@ def find_search_problem(request: FindRequest) -> str:
         or _max_length(MAX_FIND_LENGTH)("error", search.error)
         or _max_length(ERROR_KIND_LENGTH)("error_kind", search.error_kind)
         or _check_headers("headers", search.headers)
+        or _check_header_values("a search", search.headers)
         or _CHECKS["group"]("group", search.group)
         or _check_range("after", request.after, _MAX_ID)
         or _check_range("body_bytes", request.body_bytes or 0, _U32)

@@ -280,7 +280,7 @@ def test_found_jobs_can_be_replayed(queue, tube):
 
     assert find(tube) == [buried, *ready]
     assert find(tube, body="ADA") == find(tube, error="subject") == [buried]
-    assert find(tube, headers={"tenant": "north"}) == find(tube, state="buried") == [buried]
+    assert find(tube, headers={"tenant": "North"}) == find(tube, state="buried") == [buried]
     assert find(f"{tube}.dead", origin=tube) == [dead]
     assert queue.replay_jobs([*queue.find(tube), *queue.find(tube, state="dead")]) == 2
     assert queue.delete_many(find(tube, state="ready")) == 2 + len(ready)

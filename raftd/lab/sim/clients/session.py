@@ -84,7 +84,7 @@ _SEARCHES = (
     Search("", "dead"),
     Search("", "ready", body="SESSION 1"),
     Search("", error="Failed"),
-    Search("", headers=(("Tenant", "oNE"),)),
+    Search("", headers=(("tenant", "One"),)),
     Search("", "reserved", body="Job 1"),
     Search("dead", origin="tube0"),
     Search("", group="a"),
@@ -712,7 +712,7 @@ def _choose_lease_operation(number: int, tube: str) -> operations.Operation:
 
 
 def _choose_erasure(tube: str, y: int, z: int, ids: list[int]) -> operations.Erase:
-    pattern, headers = (tube, "tube*", "*")[y % 3], (("tenant", "ONE"),)
+    pattern, headers = (tube, "tube*", "*")[y % 3], (("tenant", "One" if y % 8 else "ONE"),)
     if ids and z % 2:
         return operations.Erase(pattern, headers * (z % 7 == 0), tuple(ids))
     return operations.Erase(pattern, headers, is_dry_run=z % 5 == 0)

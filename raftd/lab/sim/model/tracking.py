@@ -256,10 +256,7 @@ def find_jobs(model: Model, search: list[Any], after: int, up_to: int) -> list[i
         and body.lower().encode() in job["body"].lower()
         and error.lower() in model.errors.get(id, "").lower()
         and all(
-            any(
-                name.lower() == known.lower() and value.lower() in ("", text.lower())
-                for known, text in job["headers"]
-            )
+            any(name.lower() == known.lower() and value == text for known, text in job["headers"])
             for name, value in headers
         )
     ]

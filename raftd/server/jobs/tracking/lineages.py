@@ -35,8 +35,12 @@ class Source(NamedTuple):
 
 @lru_cache(1_024)
 def digest(header: tuple[str, str]) -> bytes:
-    """Return the digest of a header. The case of other than ASCII letters depends on Python."""
-    return blake2b("\0".join(header).encode().lower(), digest_size=_DIGEST_BYTES).digest()
+    """Return the digest of a header's exact value, and of its name in any case.
+
+    Only ASCII letters are converted, because the case of others depends on the version of Python.
+    """
+    name, value = map(str.encode, header)
+    return blake2b(name.lower() + b"\0" + value, digest_size=_DIGEST_BYTES).digest()
 
 
 def encode(id: int, tube: str, headers: Headers) -> bytes:

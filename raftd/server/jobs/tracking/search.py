@@ -194,8 +194,8 @@ def _has_texts(queue: Queue, job: Job, search: Search) -> bool:
 
 
 def _has_headers(present: Headers, search: Search) -> bool:
-    folded = [(name.casefold(), value.casefold()) for name, value in present if search.headers]
+    """Compare values exactly: they often identify tenants, whose IDs can differ only in case."""
     return all(
-        any(known == name.casefold() and value.casefold() in ("", text) for known, text in folded)
+        any(text == value and known.casefold() == name.casefold() for known, text in present)
         for name, value in search.headers
     )

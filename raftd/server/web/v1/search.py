@@ -77,9 +77,9 @@ class _SearchQuery(s.Input):
     body: _Text = ""
     error: _Text = ""
     error_kind: s.ErrorKindId | UnsetType = UNSET
-    header: list[
-        Annotated[str, Meta(description="`NAME=VALUE`, in any case, or `NAME` for any value.")]
-    ] = field(default_factory=list)
+    header: list[Annotated[str, Meta(description="`NAME=VALUE`, with the exact value.")]] = field(
+        default_factory=list
+    )
     origin: TubeName | UnsetType = UNSET
     group: s.GroupName = ""
     parent: s.JobId | UnsetType = UNSET

@@ -61,7 +61,7 @@ def test_schedule_has_headers_a_time_limit_and_a_time_in_a_zone(raftd, queue, tu
         ("put t a --zone UTC", "requires --run-at"),
         ("put t a --run-at 2100-01-01T09:00 --zone Mars", "unknown time zone 'Mars'"),
         ("jobs t --cancel", "specify a condition, or --all"),
-        ("jobs t --delete --body ''", "specify a condition, or --all"),
+        ("jobs t --delete --body ''", "--body must not be empty"),
         ("jobs t --all --cancel --delete", "cannot be combined"),
         ("jobs t --to u", "requires --replay"),
         ("kick t --buried --delayed", "cannot be combined"),

@@ -141,3 +141,14 @@ def test_erasure_needs_a_selection(raftd, queue, tube):
     assert "needs the value" in raftd(f"jobs {tube} --header tenant= --erase", 2).stderr
     assert queue.peek(id) is not None
     assert queue.erase(tube, headers=ADA, ids=[]) == 0
+
+
+def test_empty_condition_does_not_select_all_jobs(raftd, queue, tube):
+    id = queue.put(tube, "", headers=ADA)
+    with pytest.raises(Refused, match="a search needs the value"):
+        queue.find(tube, headers={"tenant": ""})
+    assert "needs the value" in raftd(f"jobs {tube} --header tenant= --delete", 2).stderr
+    for option in "--group", "--body", "--error-kind":
+        error = raftd(f"jobs {tube} --state ready {option}= --delete", 2).stderr
+        assert f"{option} must not be empty" in error
+    assert queue.peek(id) is not None

@@ -161,6 +161,7 @@ def test_idempotency_key_covers_headers_in_any_order(listener):
         (("GET", f"{OUTCOME}?timeout_s=55"), 404, "unknown"),
         (("GET", f"{OUTCOME}?timeout_s=56"), 400, "timeout_s"),
         (("GET", "/v1/tubes/t/search?header=a&header=a"), 422, "same name"),
+        (("GET", "/v1/tubes/t/search?header=a="), 422, "needs the value"),
         (("GET", f"/v1/tubes/t/search?body={'x' * 257}"), 400, "256"),
     ],
 )
@@ -275,8 +276,9 @@ def test_search_combines_its_conditions_and_continues_after_empty_steps(listener
     for tube, query, bodies in [
         ("t", "body=ANN", ["Joanna", "Hanna"]),
         ("t", "body=ann&state=ready", ["Joanna"]),
-        ("t", "header=tenant=a=17&body_bytes=3", ["Han"]),
-        ("t", "header=tenant&body_bytes=0", [None]),
+        ("t", "header=tenant=A=17&body_bytes=3", ["Han"]),
+        ("t", "header=tenant=A=17&body_bytes=0", [None]),
+        ("t", "header=tenant=a=17", []),
         ("t", "state=dead&error=keyerror", ["Ann"]),
         ("dead", "origin=t", ["Ann"]),
         ("missing", "body=", []),

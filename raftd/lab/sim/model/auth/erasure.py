@@ -24,7 +24,7 @@ def erase(
     after: int,
     is_dry_run: bool,
 ) -> list[Any]:
-    wanted = {(name.lower(), value.lower()) for name, value in headers}
+    wanted = {(name.lower(), value) for name, value in headers}
     is_denied = access.overlaps(model, key, "manage", pattern, is_denial=True)
     is_denied |= not access.allows(model, key, "manage", pattern)
 
@@ -33,7 +33,7 @@ def erase(
             (not ids or id in ids)
             and fnmatchcase(tube, pattern)
             and access.allows(model, key, "manage", tube)
-            and wanted <= {(name.lower(), value.lower()) for name, value in present}
+            and wanted <= {(name.lower(), value) for name, value in present}
             for id, tube, present in lineage
         )
 

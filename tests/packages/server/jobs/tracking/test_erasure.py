@@ -16,7 +16,7 @@ from tests.packages.server.jobs.tracking.harness import CHANGED
 from tests.packages.server.jobs.workflows.harness import HOUR_MS, Journals
 
 ADA, BOB = (("Tenant", "ada-17"),), (("Tenant", "bob-18"),)
-BY_HEADER = o.Erase("ma*", (("tenant", "ADA-17"),))
+BY_HEADER = o.Erase("ma*", (("tenant", "ada-17"),))
 KEPT = Policy(retain_ms=HOUR_MS, has_history=True)
 
 
@@ -108,6 +108,7 @@ def test_nothing_of_a_customer_remains(create, policy, is_by_id):
         replace(BY_HEADER, tubes="other*"),
         replace(BY_HEADER, headers=(*ADA, ("region", "eu"))),
         replace(BY_HEADER, headers=(("Tenant", "ada"),)),
+        replace(BY_HEADER, headers=(("Tenant", "Ada-17"),)),
         o.Erase("other", ids=(1,)),
     ],
 )

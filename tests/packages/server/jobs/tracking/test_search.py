@@ -54,8 +54,8 @@ def find(queue, search, readable=TUBES):
         (Search("mail", body="ELL", error="TIME"), [2]),
         (Search("mail", headers=(("tenant", "1"),)), []),
         (Search("mail", headers=(("tenant", "18"),)), [4]),
-        (Search("mail", headers=(("tenant", ""),)), [3, 4]),
-        (Search("mail", headers=(("tenant", ""), ("Ünï", "ÇO∂É"))), [3]),
+        (Search("mail", headers=(("tenant", "17"), ("üNÏ", "ço∂é"))), [3]),
+        (Search("mail", headers=(("tenant", "17"), ("Ünï", "çO∂é"))), []),
     ],
 )
 def test_a_job_must_meet_all_conditions(queue, search, ids):

@@ -131,7 +131,7 @@ def test_pattern_neither_finds_nor_erases_jobs_in_hidden_tubes(listeners):
         )
 
     def find(token):
-        reply = json.loads(http.request("GET", "/v1/tubes/m*/search?header=tenant", token)[1])
+        reply = json.loads(http.request("GET", "/v1/tubes/m*/search?header=tenant=17", token)[1])
         return [job["tube"] for job in reply["jobs"]]
 
     def erase(pattern, token, **body):
