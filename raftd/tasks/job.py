@@ -1,7 +1,7 @@
 """A call of a task, as its caller sees it: the state and the result of one job."""
 
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal, overload
@@ -17,14 +17,18 @@ from raftd.client import (
     RaftdError,
     ResultGone,
     StepValues,
+    TimedOut,
     internal,
 )
+from raftd.client.calls.attempts import current_attempt
 from raftd.client.calls.checkpoints import StepValuesFound, read_step
 from raftd.common.errors import reduce_error
 from raftd.tasks.clients import SharedClients
 from raftd.tasks.codec import CallCodec
 from raftd.tasks.values.converter import find_converter
 from raftd.tasks.values.hints import NoJsonForm
+from raftd.work import DeadLetter
+from raftd.work.outcome import FunctionAttempt
 
 TaskState = Literal["open", "waiting", "running", "done", "dead", "cancelled", "expired", "removed"]
 
@@ -33,6 +37,10 @@ _OUTCOME_TIMEOUT_S = 30.0
 _MAX_ID = 2**63 - 1
 #: A position behind all values of a step, so that a read returns only the job's tube.
 _SKIP_ALL = 2**32 - 1
+_DEADLOCK = (
+    "result() would wait for a job of {}, which needs a slot of the same worker, so a burst of "
+    "jobs would stop the worker; put the job with spawn(), whose result() waits without a slot"
+)
 
 
 class TaskFailed(RaftdError):
@@ -124,13 +132,39 @@ class TaskJob[R]:
         Raises TaskFailed unless the job is done, ResultGone if it has no result, and ValueError if
         the result does not match the annotation. After `timeout` seconds, it raises TimedOut, and
         the job is not affected.
+
+        In a task, use `Task.spawn` instead. Waiting tasks could occupy all slots of their worker,
+        so a wait without a timeout for a job of the same worker raises an error.
         """
         client = await self._clients.find_async()
-        return self._to_result(await client.wait(self.id, timeout))
+        with self._prevent_deadlock(timeout) as timeout:
+            end = await client.wait(self.id, timeout)
+        return self._to_result(end)
 
     def result_sync(self, timeout: Duration | None = None) -> R:
         """Do the same as `result`, but block the calling thread."""
-        return self._to_result(self._clients.find().wait(self.id, timeout))
+        with self._prevent_deadlock(timeout) as timeout:
+            end = self._clients.find().wait(self.id, timeout)
+        return self._to_result(end)
+
+    @contextmanager
+    def _prevent_deadlock(self, timeout: Duration | None) -> Iterator[Duration | None]:
+        """Yield the timeout for a wait. A task can read the result of a job that has ended."""
+        attempt = current_attempt.get()
+        if (
+            timeout is not None
+            or not isinstance(attempt, FunctionAttempt)
+            or attempt.has_ended
+            or self._tube not in attempt.tubes
+        ):
+            yield timeout
+        elif self.is_new:  # each retry would put another job
+            raise DeadLetter(_DEADLOCK.format(self._tube))
+        else:
+            try:
+                yield 0
+            except TimedOut:
+                raise RuntimeError(_DEADLOCK.format(self._tube)) from None
 
     async def status(self) -> TaskStatus[R]:
         """Return the job's state, progress and result, without waiting for its end.

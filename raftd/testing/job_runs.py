@@ -285,7 +285,7 @@ class _Run:
                 if self._run_counts[job.id] > _MAX_RUNS:
                     raise RuntimeError(f"job {job.id} has not ended after {_MAX_RUNS:,} waits")
                 observed = _ObservedJob(client, internal.find_reservation(job))
-                (attempt := Attempt(observed)).prepare(self._handlers[job.tube])
+                (attempt := Attempt(observed, self._handlers)).prepare(self._handlers[job.tube])
                 yield attempt, self._handlers[job.tube]
             if not (self._skip_waits and (self._end_polls(client) or self._end_first_wait(client))):
                 break

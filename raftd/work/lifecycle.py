@@ -109,7 +109,7 @@ class Lifecycle:
 
     def open(self, job: Job) -> Attempt:
         """Return an attempt for a job that has a slot."""
-        attempt = Attempt(job, on_limit=self._heartbeat.record_call)
+        attempt = Attempt(job, self.options.tubes, on_limit=self._heartbeat.record_call)
         attempt.reservation.has_slot = True
         self._heartbeat.record_call(attempt)
         self._phases[attempt] = Phase.WAITING

@@ -8,7 +8,7 @@ import asyncio
 import logging
 import threading
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Coroutine, Generator
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import Context
 from math import inf
@@ -88,9 +88,11 @@ class FunctionAttempt(TaskAttempt):
     Its result waits for room without a limit, because the function has finished its work.
     """
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: Job, tubes: Container[str] = ()) -> None:
         super().__init__(job.id, waits=False, can_repeat=False)
         self.job = job
+        #: The tubes whose jobs share the slots of the worker.
+        self.tubes = tubes
         #: Whether the worker is stopping, so that the function should end after its current step.
         self.is_stopping = False
         #: Whether the function has outlasted the stop timeout or the grace period.
@@ -128,7 +130,12 @@ class Attempt:
     Run `call` or `call_async`, then `conclude` or `give_up`, and then `report` and `log_outcome`.
     """
 
-    def __init__(self, job: Job, on_limit: Callable[[Attempt], None] = lambda _: None) -> None:
+    def __init__(
+        self,
+        job: Job,
+        tubes: Container[str] = (),
+        on_limit: Callable[[Attempt], None] = lambda _: None,
+    ) -> None:
         self.job = job
         self.reservation = internal.find_reservation(job)
         self._on_limit = on_limit
@@ -157,7 +164,7 @@ class Attempt:
         self.is_job_finished = False
         #: Whether the error tracker has reported the failure of the function.
         self.is_tracked = False
-        self.state = FunctionAttempt(job)
+        self.state = FunctionAttempt(job, tubes)
         #: The wait for room for the result, once a delete has been rejected.
         self.room_wait: RequestWait | None = None
 

@@ -326,3 +326,43 @@ def test_unset_fields_and_zones_reach_the_task_on_each_path(app, queue):
     names = "replayed", "replayed", "outbox", "child", "successor"
     patches = [{"email": "unique"}, {"email": "many"}, {}, *({"name": name} for name in names)]
     assert sorted(seen, key=repr) == sorted(((each, due.tzinfo) for each in patches), key=repr)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_task_cannot_wait_without_a_limit_for_a_job_of_its_worker(app, is_async):
+    price = app.task(name="price")(lambda: 7)
+
+    def quote(id: int) -> int:
+        return (price.job(id) if id else price.put_sync()).result_sync()
+
+    async def quote_async(id: int) -> int:
+        return await (price.job(id) if id else await price.put()).result()
+
+    task = app.task(backoff=[600])(quote_async if is_async else quote)
+    ended, delayed = price.put_sync(), price.using(delay=600).put_sync()
+    run_tasks(app.url, app)
+    jobs = [task.put_sync(id) for id in (0, delayed.id, ended.id)]
+    list_outcomes(app)
+    new, early, late = (job.status_sync() for job in jobs)
+    assert (new.state, new.attempts, "with spawn()" in new.error) == ("dead", 1, True)
+    assert (early.state, early.attempts, "with spawn()" in early.error) == ("waiting", 1, True)
+    assert late.result == 7
+
+
+def test_task_can_wait_with_a_timeout_or_for_another_worker(app):
+    near = app.task(name="near")(lambda: 1)
+    other = App(f"{app.name}-other", url=app.url)
+    far = other.task(name="far")(lambda: 2)
+
+    @app.task
+    def quote() -> int:
+        with pytest.raises(TimedOut):
+            near.put_sync().result_sync(0.01)
+        job = far.put_sync()
+        (worker := threading.Thread(target=run_tasks, args=(app.url, other))).start()
+        worker.join()
+        return job.result_sync()
+
+    job = quote.put_sync()
+    run_tasks(app.url, app)
+    assert job.result_sync(20) == 2
