@@ -163,8 +163,9 @@ class App[State](WorkerApplication):
         another batch, they wait for that batch. They do not wait for the end of a task, so its
         retry puts them again unless they have a `key`.
 
-        With Django, a job is put only if the `atomic` blocks around its `put_on_success`
-        commit. If the last commit follows the block, it puts the jobs.
+        With Django, a job is put only if the `atomic` blocks around its `put_on_success` commit.
+        If one of them is inside the batch, a later exception does not discard the job. If the last
+        commit follows the batch, it puts the jobs.
         """
         return Batch()
 

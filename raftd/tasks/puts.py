@@ -6,6 +6,7 @@ from contextlib import closing, suppress
 from contextvars import ContextVar
 from functools import partial
 from itertools import groupby
+from math import inf
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -29,7 +30,12 @@ from raftd.client.errors import CONNECTION_ERRORS
 from raftd.common.limits import MAX_JOBS_PER_PUT
 from raftd.tasks.clients import SharedClients
 from raftd.tasks.initial_policy import InitialPolicy
-from raftd.work.integrations.transactions import Transaction, call_after_commits, find_transactions
+from raftd.work.integrations.transactions import (
+    Transaction,
+    call_after_commits,
+    count_blocks,
+    find_transactions,
+)
 
 
 class UsingOptions(UniqueOptions, total=False):
@@ -57,6 +63,8 @@ class Put(NamedTuple):
     body: bytes
     options: UsingOptions
     policy: InitialPolicy
+    #: The number of Django's `atomic` blocks around its `put_on_success`.
+    atomic_depth: int = 0
 
     async def find_client(self) -> AsyncClient:
         """Return the client for this put, which first stores the task's policy if there is none."""
@@ -193,7 +201,9 @@ class Block:
 
     def add_on_commit(self, put: Put) -> None:
         """Add a job now, or when the transactions of Django that are open now have committed."""
-        call_after_commits(self._find_transactions(), partial(self.add, [put]))
+        if transactions := self._find_transactions():
+            put = put._replace(atomic_depth=count_blocks(transactions))
+        call_after_commits(transactions, partial(self.add, [put]))
 
     async def send(self, puts: list[Put]) -> None:
         """Put jobs in their order, each of which can be rejected. Raises the first error."""
@@ -269,23 +279,29 @@ class _BatchBlock(Block):
         super().__init__()
         #: The receiver of the jobs that are committed after the others have left this block.
         self._forward: Callable[[list[Put]], object] | None = None
+        #: The block discards the jobs that have fewer `atomic` blocks around them.
+        self._min_depth: float = 0
         self._open()
 
     def add(self, puts: list[Put]) -> None:
-        (self._forward or super().add)(puts)
+        (self._forward or super().add)([put for put in puts if put.atomic_depth >= self._min_depth])
 
     def end(self, has_failed: bool) -> list[Put]:
-        """End the block, and return the jobs to put now."""
+        """End the block, and return the jobs to put now.
+
+        A failure does not undo the inner `atomic` blocks that have succeeded, so their jobs stay.
+        """
         self._close()
-        outer = self._outer
+        outer, transactions = self._outer, self._find_transactions()
         if has_failed:
-            return []
+            self.puts = [put for put in self.puts if put.atomic_depth]
+            self._min_depth = count_blocks(transactions) + 1 if transactions else inf
         # A later attempt skips a step, so the jobs of a step cannot wait for a batch around it.
         if isinstance(outer, _BatchBlock) and not outer.has_ended and outer.step == self.step:
             self._forward = outer.add
             outer.add(self.puts)
             return []
-        if transactions := self._find_transactions():
+        if transactions:
             # Django calls this after the callbacks that add the jobs.
             call_after_commits(transactions, partial(self.send_sync, self.puts))
             return []

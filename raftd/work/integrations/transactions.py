@@ -32,6 +32,11 @@ def find_transactions() -> list[Transaction]:
     return []
 
 
+def count_blocks(transactions: list[Transaction]) -> int:
+    """Return the number of `atomic` blocks that are open in `transactions`."""
+    return sum(len(each.atomic_blocks) for each in transactions)
+
+
 def call_after_commits(transactions: list[Transaction], call: Callable[[], object]) -> None:
     """Call a function when all `transactions` have committed, or now if there are none.
 

@@ -7,7 +7,7 @@ import runpy
 import signal
 import subprocess
 import sys
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 from importlib import import_module
@@ -483,6 +483,25 @@ def test_batch_waits_for_a_later_commit(index, raftd, is_async, has_failed):
                     put()
         assert list_ids(raftd, index) == []
     assert list_ids(raftd, index) == ([] if has_failed else [1])
+
+
+@pytest.mark.parametrize("outer", ["", "batch", "atomic", "batch atomic", "atomic batch"])
+def test_failed_batch_puts_the_jobs_of_its_committed_blocks(index, raftd, outer):
+    with ExitStack() as stack:
+        for name in outer.split():
+            stack.enter_context(index.app.batch() if name == "batch" else transaction.atomic())
+        with suppress(KeyError), index.app.batch():
+            index.put_on_success(0)
+            put_in_savepoints(index)
+            raise KeyError
+    assert list_ids(raftd, index) == [1, 3]
+
+
+def test_batch_puts_its_jobs_if_a_later_commit_callback_fails(index, raftd):
+    with suppress(ZeroDivisionError), index.app.batch(), transaction.atomic():
+        index.put_on_success(1)
+        transaction.on_commit(lambda: 1 / 0)
+    assert list_ids(raftd, index) == [1]
 
 
 def test_batch_does_not_wait_for_a_commit_that_django_cannot_report(index, raftd, monkeypatch):
