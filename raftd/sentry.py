@@ -20,6 +20,7 @@ from raftd.client import Job, internal
 from raftd.client.brokers.death_log import Failure
 from raftd.client.calls.attempts import current_attempt
 from raftd.client.core.reservations import describe_time_limit
+from raftd.common.sentry_filter import hide_variables_from_sentry
 from raftd.work import Bury, Retry, Snooze
 from raftd.work.integrations import tracker
 from raftd.work.outcome import FunctionAttempt
@@ -49,7 +50,7 @@ class RaftdIntegration(Integration):
     def setup_once() -> None:
         tracker.current = _Tracker()
         add_global_event_processor(_drop_duplicate)
-        add_global_event_processor(_remove_own_variables)
+        hide_variables_from_sentry()
         _hide_waits(sentry_sdk.monitor)
         _hide_waits((_sdk.tracing if _IS_VERSION_2 else _sdk.traces).Span)
 
@@ -155,17 +156,6 @@ def _drop_duplicate(event: Event, hint: Hint) -> Event | None:
     is_death = record.name == "raftd.work" and hasattr(record, "dead_job")
     is_task_failure = record.name in _DJANGO_LOGGERS and current_attempt.get() is not None
     return None if is_death or is_task_failure else event
-
-
-def _remove_own_variables(event: Event, hint: Hint) -> Event:
-    """Remove the variables of raftd's frames. They hold payloads that Sentry's filter overlooks."""
-    fields: Any = event
-    for kind in "exception", "threads":
-        for value in (fields.get(kind) or {}).get("values", ()):
-            for frame in (value.get("stacktrace") or {}).get("frames", ()):
-                if (frame.get("module") or "").startswith("raftd."):
-                    frame.pop("vars", None)
-    return event
 
 
 # -- the differences between versions 2 and 3 of the SDK ------------------------------------------

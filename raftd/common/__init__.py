@@ -15,5 +15,6 @@ The modules can be read in any order:
   They must remain free of clocks, files and randomness.
 - `terminal/`, `exit_signals.py` and `reporting.py` support commands that run in a terminal.
 - `slots.py` keeps the attributes of large classes fast.
+- `sentry_filter.py` keeps the payloads in raftd's frames out of error reports.
 - `new_files.py` keeps commands from overwriting a file.
 """

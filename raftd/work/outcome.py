@@ -30,6 +30,7 @@ from raftd.client.verdicts import Bury, DeadLetter, Retry, Snooze, Suspended, li
 from raftd.common.errors import RaftdError
 from raftd.common.json_values import encode_json
 from raftd.common.reporting import printable
+from raftd.common.sentry_filter import hide_variables_from_sentry
 from raftd.work.integrations import tracker
 from raftd.work.options import JobFunction, log
 from raftd.work.runners.awaits import (
@@ -205,6 +206,7 @@ class Attempt:
             self.limit_s = self._began_s + time_limit_s
             self._on_limit(self)
             self.job.start()
+        hide_variables_from_sentry()  # a lifespan or an earlier job may have imported the SDK
         pending = Unawaited()
         previous, outer = current_attempt.set(self.state), unawaited.set(pending)
         on_end = tracker.current.attempt_started(self.job) if tracker.current else None

@@ -31,6 +31,7 @@ from raftd.client.retry import Duration, Retry, to_seconds
 from raftd.client.verdicts import is_failure
 from raftd.common.errors import RaftdError
 from raftd.common.limits import MAX_CREDIT, MAX_SILENCE_S, MIN_SILENCE_S
+from raftd.common.sentry_filter import hide_variables_from_sentry
 from raftd.protocol.connection.credentials import parse_credentials
 from raftd.protocol.connection.tls import TlsFiles, parse_tls_files
 from raftd.protocol.connection.url import parse_addresses, url_or_default
@@ -106,6 +107,7 @@ class Driver(ABC):
         cluster: str = "",
         silence_limit: Duration | None = None,
     ) -> None:
+        hide_variables_from_sentry()
         timeout = to_seconds(timeout)
         if not isinstance(timeout, int | float):
             raise ValueError(f"timeout must be a number of seconds, not {timeout!r}")

@@ -1,6 +1,8 @@
 """`RaftdIntegration` with Sentry's SDK, whose transport writes to a file."""
 
 import json
+import subprocess
+import sys
 
 import pytest
 
@@ -68,6 +70,29 @@ app = App("orders")
 def split(parts: int) -> None:
     step_sync("divide", lambda: 1 / parts)
     sleep_sync("nap", 600)
+"""
+WITHOUT_INTEGRATION = """
+import contextlib, sys
+from raftd.client import Client
+from raftd.tasks import App
+
+@contextlib.contextmanager
+def report(job=None):
+    try:
+        yield
+    except Exception:
+        sentry_sdk.capture_exception()
+        sentry_sdk.flush()
+
+app = App("logins", middleware=[report])
+
+@app.task
+def connect(password: str) -> None:
+    raise ConnectionError
+
+if __name__ == "__main__":
+    with report():
+        eval(sys.argv[1])
 """
 
 
@@ -160,6 +185,26 @@ def test_body_is_sent_only_if_the_options_allow_it(sentry, workers, queue, is_al
         (event,) = sentry.run("handle", data_collection={"queues": is_allowed})
     body = {"body": "give_up()"} if is_allowed else {}
     assert event["contexts"]["raftd"] == {"tube": workers.tube, "job": id, "attempt": 1} | body
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("code", ["connect.put_sync(1, 2)", "Client(sys.argv[2]).put('', '')", ""])
+def test_own_variables_are_hidden_without_the_integration(sentry, workers, queue, code):
+    setup = SETUP.replace("from raftd.sentry import", "#").replace("RaftdIntegration(), ", "")
+    options = {"include_local_variables": True}
+    if not sentry_sdk.VERSION.startswith("2."):
+        options = {"data_collection": {"stack_frame_variables": {"mode": "denylist"}}}
+    (workers.directory / "logins.py").write_text(f"OPTIONS = {options}{setup}{WITHOUT_INTEGRATION}")
+    if code:
+        command = [sys.executable, "logins.py", code, workers.url]
+        subprocess.run(command, cwd=workers.directory, check=True, timeout=60)
+    else:
+        queue.put("logins.connect", json={"password": "secret"})
+        assert workers.wait(workers.start_app("logins:app", "--burst"))[0] == 0
+    (event,) = sentry.read()
+    frames = event["exception"]["values"][-1]["stacktrace"]["frames"]
+    has_variables = {(each["module"].startswith("raftd."), "vars" in each) for each in frames}
+    assert has_variables == {(True, False), (False, True)}
 
 
 @pytest.mark.extended
