@@ -41,6 +41,7 @@ CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _MAX_TUBES_AT_ONCE = 1_000
 _ROLES = ("leader", "follower", "candidate")
 _STATES = ("ready", "blocked", "delayed", "reserved", "buried")
+_DEAD = "Dead jobs count as buried, unless they have moved to a dead letter tube."
 
 
 class NodeCollector(Collector):
@@ -190,7 +191,7 @@ class NodeCollector(Collector):
         jobs = {state: getattr(machine.counts, state) for state in _STATES}
         results = count_stored_results(machine)
         jobs["delayed"] -= results
-        yield _gauge("raftd_queue_jobs", "Jobs in all tubes by state.", jobs, "state")
+        yield _gauge("raftd_queue_jobs", f"Jobs in all tubes by state. {_DEAD}", jobs, "state")
         text = "Jobs by state, including urgent jobs, which are also counted as ready or blocked."
         yield _gauge("raftd_jobs", text, {**jobs, "urgent": machine.counts.urgent}, "state")
         text = "Stored results of tasks, which are not counted as delayed jobs."
@@ -220,7 +221,7 @@ class NodeCollector(Collector):
         yield _gauge("raftd_tubes", "Number of tubes.", len(machine.tubes))
         tubes = [machine.tubes[name] for name in largest if name in machine.tubes]
         jobs = {(tube.name, state): TUBE_VALUES[state](tube) for tube in tubes for state in _STATES}
-        text = f"Jobs by tube and state, for the {MAX_METRIC_TUBES} largest tubes."
+        text = f"Jobs by tube and state, for the {MAX_METRIC_TUBES} largest tubes. {_DEAD}"
         yield _gauge("raftd_tube_jobs", text, jobs, "tube", "state")
         groups = {tube.name: count_groups(tube) for tube in tubes}
         yield _gauge("raftd_tube_groups", "Groups that have jobs or are held.", groups, "tube")
@@ -256,7 +257,11 @@ class NodeCollector(Collector):
         total, tubes = outcomes.read_total(), outcomes.read_tubes(node.machine.now_ms)
         for name, count, text in (
             ("added", "put", "New jobs, without stored results of tasks."),
-            ("completed", "completed", "Attempts that succeeded."),
+            (
+                "completed",
+                "completed",
+                "Attempts that succeeded, or ran a workflow to its next wait.",
+            ),
             (
                 "failed",
                 "failed",

@@ -186,6 +186,11 @@ class JobObserver(MeasurementListener):
             run_ms = self._end_attempt(job)
             if job.activity.reserves == 1 or job.id in self.first_attempts:
                 self._note_first_attempt(job.id, now_ms - (run_ms or 0))
+            journal = self._machine.workflows.journals.get(job.id)
+            if journal is not None and journal.token == job.token:  # it has reached its next wait
+                changes.completed += 1
+                if run_ms is not None:
+                    changes.runs.append(bisect_left(BOUNDS_MS, run_ms))
         elif kind is JobEventKind.RESTORED:
             changes.put += 1
         if kind in _REMOVALS:

@@ -71,6 +71,19 @@ def test_wait_starts_when_the_job_becomes_ready():
     assert (figures.wait_p50_s, figures.wait_p95_s) == (about(200), about(200))
 
 
+def test_attempt_that_reaches_a_wait_has_succeeded():
+    queue = Queue()
+    queue.put("flow", 1)
+    queue.finish(o.Fail([(queue.reserve("flow"), 0)], error="no", until=o.Wakeup("error:a", 0)))
+    for number in range(3):
+        wait = o.Wakeup(f"deadline:{number}", 0)
+        queue.finish(o.Release([(queue.reserve("flow"), 0)], until=wait), 40)
+    queue.finish(o.Release([(queue.reserve("flow"), 0)]))
+    queue.sample()
+    figures = queue.observations.recent("flow")
+    assert (figures.failed_share, figures.run_p50_s) == (0.25, about(40))
+
+
 def test_touch_does_not_restart_the_running_time():
     queue = Queue()
     queue.put("mail", 1)
