@@ -4,7 +4,9 @@ import asyncio
 import multiprocessing
 import pickle
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, nullcontext
+from contextvars import Context, copy_context
 from datetime import UTC, datetime
 from zoneinfo import ZoneInfo
 
@@ -12,7 +14,7 @@ import pytest
 from pydantic import BaseModel
 
 from raftd.client import NotFound, ResultGone, TimedOut
-from raftd.tasks import App, TaskBody, TaskFailed, TaskStatus, clients, current_job
+from raftd.tasks import App, TaskBody, TaskFailed, TaskStatus, clients, current_failure, current_job
 from raftd.testing import run_async_tasks, run_tasks
 from raftd.testing.local_cluster import wait_for
 
@@ -366,3 +368,18 @@ def test_task_can_wait_with_a_timeout_or_for_another_worker(app):
     job = quote.put_sync()
     run_tasks(app.url, app)
     assert job.result_sync(20) == 2
+
+
+def test_thread_without_the_context_of_its_task_has_no_job(app):
+    @app.task
+    def fan_out() -> list[int]:
+        with ThreadPoolExecutor() as pool:
+            for call in current_job, current_failure:
+                with pytest.raises(RuntimeError, match="lacks the context of its task"):
+                    pool.submit(call).result()
+            in_thread = pool.submit(copy_context().run, current_job).result()
+        return [in_thread.id, Context().run(current_job).id]  # as in a filter of the worker's log
+
+    job = fan_out.put_sync()
+    run_tasks(app.url, app)
+    assert job.result_sync(20) == [job.id, 0]
