@@ -32,6 +32,9 @@ from raftd.server.web.v1.types import PARTS, TubePattern
 #: Bodies up to this size in bytes may contain integers written as floats, such as 3.0. Accepting
 #: them requires a slower decoder.
 WHOLE_NUMBER_BYTES = 16 << 10
+#: A number without a declared type, as in the JSON body of a job, keeps its text. A float would
+#: round it.
+_decode_untyped = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
 
 RAW = "application/octet-stream"
 _MAX_PARAMETERS = 100
@@ -152,7 +155,7 @@ def route[Method: Callable[..., object]](
             needs=needs,
             reply_type=reply_type if reply_type is not NoneType else None,
             status=rest.pop("status", 200 if has_body else 204),
-            decoder=msgspec.json.Decoder(rest.get("body")),
+            decoder=msgspec.json.Decoder(rest.get("body"), float_hook=msgspec.Raw),
             summary=(function.__doc__ or "").splitlines()[0],
             name=function.__name__.strip("_"),
             handler=function,
@@ -294,7 +297,7 @@ def _decode(body: bytes, route: Route) -> object:
         if len(body) > WHOLE_NUMBER_BYTES:
             raise
         # JSON has only one type of number, and some languages write integers as 3.0.
-        return msgspec.convert(_convert_whole_floats(msgspec.json.decode(body)), route.body)
+        return msgspec.convert(_convert_whole_floats(_decode_untyped(body)), route.body)
 
 
 @lru_cache(maxsize=256)
@@ -322,8 +325,9 @@ def _repair_text(body: bytes) -> bytes:
 
 def _convert_whole_floats(value: object) -> object:
     """Recursively convert whole-number floats to integers, except in the JSON body of a job."""
-    if isinstance(value, float) and value.is_integer():
-        return int(value)
+    if isinstance(value, msgspec.Raw):
+        number = msgspec.json.decode(value, type=float)
+        return int(number) if number.is_integer() else number
     if isinstance(value, list):
         return [_convert_whole_floats(item) for item in value]
     if isinstance(value, dict):

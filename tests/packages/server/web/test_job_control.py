@@ -129,9 +129,13 @@ def test_encoding_of_a_json_body_is_not_stored(listener):
     assert not show(listener).get("headers")
 
 
-def test_numbers_in_a_json_body_keep_their_type(listener):
-    listener.request("POST", PUT, b'{"json": [1.0, 12345678901234567890], "priority": 3.0}', JSON)
-    assert show(listener)["body"] == "[1.0,12345678901234567890]"
+@pytest.mark.parametrize("priority", ["3", "3.0"])
+def test_numbers_in_a_json_body_keep_their_text(listener, priority):
+    numbers = "[1.0,12345678901234567890,19.90,0.123456789012345678901,1E-400,null]"
+    request = f'{{"json": {numbers}, "priority": {priority}, "ttr_s": 1.5}}'
+    listener.request("POST", PUT, request.encode(), JSON)
+    job = show(listener)
+    assert (job["body"], job["priority"], job["ttr_s"]) == (numbers, 3, 1.5)
 
 
 def test_idempotency_key_covers_headers_in_any_order(listener):
