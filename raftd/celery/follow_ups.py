@@ -7,7 +7,7 @@ verdict with the task's result, and the worker's main process applies it.
 
 import logging
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import inf
 from mmap import mmap
 from time import monotonic
@@ -70,6 +70,12 @@ class _PoolAttempt(TaskAttempt):
         self.request_failed(error)
         self.unhandled = self.unhandled or error
 
+    @property
+    def runs_again(self) -> bool:
+        """Whether the job is retried if the task fails now, because a request has failed."""
+        verdict = replace(self, error=self.unhandled or self.error).judge(rejection=self.rejection)
+        return bool(self.job_id) and verdict is not None and verdict.action != "bury"
+
     def has_next_tasks(self, request: Context | dict[str, object]) -> bool:
         names = "chain", "callbacks", "errbacks", "chord"
         return self.has_next_step or any(request.get(name) for name in names)
@@ -110,7 +116,9 @@ def run_attempt(
     if not job_id or (verdict := attempt.judge(crash=crash, rejection=attempt.rejection)) is None:
         return AttemptEnd(result, attempt.retry_id, None) if attempt.retry_id else result
     info = result[1] if isinstance(result, tuple) else result
-    if isinstance(info, ExceptionInfo):  # an error in pickling would also lose the verdict
+    if isinstance(info, ExceptionInfo) and attempt.error and attempt.runs_again:
+        result = to_rejection(attempt.error)  # or the main process could store a failure
+    elif isinstance(info, ExceptionInfo):  # an error in pickling would also lose the verdict
         info.type = get_pickleable_etype(info.type)
         info.exception = get_pickleable_exception(info.exception)
     return AttemptEnd(result, attempt.retry_id, verdict)
@@ -173,9 +181,17 @@ def _function_failed(info: TraceInfo, *arguments: Any, **options: Any) -> Except
 
     Celery has no signal between the preparation of a task and its function. If a hook such as
     `on_failure` raises an exception, `task_postrun` has no state, as for a task that has not run.
+
+    A task that runs again has not failed, so it is rejected instead: no errback is called.
     """
     if isinstance(attempt := current_attempt.get(), _PoolAttempt):
         attempt.has_run = True
+        is_own_failure = info.state == states.FAILURE and not options.get("eager")
+        if is_own_failure and attempt.error and attempt.runs_again:
+            log.warning("the task of job %d will run again", attempt.job_id, exc_info=info.retval)
+            attempt.keep_job(attempt.error)
+            info.state = states.REJECTED
+            return ExceptionInfo()
     return _handle_error_state(info, *arguments, **options)
 
 

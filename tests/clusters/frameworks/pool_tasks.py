@@ -72,6 +72,16 @@ def postpone(task):
     raise task.retry(exc=TimeoutError("later"), countdown=600)
 
 
+@app.task(name="forward", bind=True)
+def forward(task, how):
+    """Send a message to the queue `full`, unless it is a callback that the sender has added."""
+    if how == "task":
+        app.send_task("work", queue="full")
+    elif how == "retry" and not task.request.retries:
+        raise task.retry(countdown=600, queue="full")
+    return how
+
+
 @app.task(name="poll", bind=True)
 def poll(task):
     if not task.request.retries:

@@ -178,6 +178,29 @@ def test_worker_continues_if_it_cannot_report_a_failure(worker, pool):
     assert (stats.delayed, stats.buried, worker.process.poll()) == (1, 1, None)
 
 
+@pytest.mark.parametrize("pool", ["solo", "prefork"])
+def test_task_that_runs_again_for_lack_of_room_has_not_failed(worker, pool):
+    worker.queue.put("full", "filler", delay=3600)
+    worker.queue.set_policy("full", {"max_jobs": 1})
+    use_up_allowance(worker.queue, "full")
+    worker.start(f"--pool={pool}", result_backend=worker.url, room_timeout_s=0, **RECOMMENDED)
+    errback = worker.app.signature("work", queue="errors")
+    callback = worker.app.signature("work", queue="full")
+    results = [
+        worker.app.send_task("forward", [how], link=link, link_error=errback)
+        for how, link in [("task", None), ("callback", callback), ("retry", None)]
+    ]
+
+    def count_errors():
+        return sum("could not" in job.error for job in worker.queue.find("celery"))
+
+    wait_for(lambda: count_errors() == 3, WAIT_S, "the first attempts")
+    assert [result.state for result in results] == ["PENDING"] * 3
+    worker.queue.set_policy("full", {})
+    assert [result.get(WAIT_S) for result in results[:2]] == ["task", "callback"]
+    assert not list(worker.queue.find("errors"))
+
+
 def test_worker_without_a_backend_continues_if_it_cannot_send_an_errback(worker):
     worker.start("--pool=solo")
     worker.app.send_task("fail", link_error=worker.app.signature("a", queue="too-long" * 100))
