@@ -53,11 +53,9 @@ def work(
     its tube, as in `raftd work mail=tasks:send images=tasks:resize`. To run typed tasks, name their
     applications, as in `raftd work shop:app billing:app`.
 
-    A job is deleted when the function returns, and the return value is its result. If the function
-    raises an exception, the attempt fails, and the job becomes ready again after a backoff. For
-    other outcomes, raise an exception from raftd.work: Snooze(seconds), Retry(seconds), Bury(error)
-    or DeadLetter(error). With --exec, a job is deleted if the command exits with status 0. See
-    `raftd docs workers`.
+    A job is deleted when the function returns, and the return value is its result. To retry the job
+    after a backoff, raise any exception. To give up, raise raftd.work.DeadLetter. With --exec, a
+    job is deleted if the command exits with status 0. See `raftd docs workers`.
 
     After SIGTERM or Ctrl-C, the worker stops reserving jobs, and running jobs have --grace seconds
     to finish. After this time, or after a second signal, unfinished jobs are released without

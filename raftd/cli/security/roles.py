@@ -28,9 +28,12 @@ GLOBAL_ROLES = ("monitor", "operator")
 #: The settings of each framework. The user's name is the namespace of its results and exchanges.
 _SETTINGS = {
     "tasks": """\
+# In Python:
 from raftd.tasks import App
 
-app = App("{queue}")""",
+app = App("{queue}")
+
+# In Node.js, use `new Client()` with tubes such as "{queue}.mail".""",
     "celery": """\
 import raftd.celery
 from celery import Celery

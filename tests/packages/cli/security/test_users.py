@@ -71,7 +71,9 @@ def test_rejected_user_leaves_no_credentials(cluster, arguments, error):
 
 
 def test_default_tubes_cannot_overlap_those_of_another_user(cluster):
-    assert run(cluster, "user add store --role tasks").returncode == 0
+    result = run(cluster, "user add store --role tasks")
+    assert (result.returncode, 'App("store")' in result.stdout) == (0, True)
+    assert 'In Node.js, use `new Client()` with tubes such as "store.mail"' in result.stdout
     (cluster.directory / "users.yaml").write_text("a.b: {role: worker}\na: {role: tasks}")
     for command in "user add store.eu --role tasks", "user apply users.yaml":
         result = run(cluster, command)
