@@ -101,6 +101,8 @@ class RunningTask(Block):
 
     def add(self, puts: list[Put]) -> None:
         """Raises DeadLetter if there are too many successors, as there would be in each attempt."""
+        if puts and self.workflow is not None:
+            self.workflow.successor_added()
         for put in puts:
             if put.is_plain:
                 put.policy.send(internal.find_client(self.job))

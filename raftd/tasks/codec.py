@@ -81,7 +81,7 @@ def _resolve_result(function: Callable[..., object]) -> Converter:
         return find_converter(Any)
 
 
-def _describe_without_input(error: Exception) -> str:
+def describe_without_input(error: Exception) -> str:
     """Return the message of a failed validation, without the value that the library has quoted."""
     text = str(error)
     cause: Any = error.__cause__ if isinstance(error, msgspec.ValidationError) else None
@@ -173,7 +173,7 @@ class CallCodec[R]:
     def _reject(self, name: str, error: Exception) -> Exception:
         if isinstance(error, NoJsonForm):
             return TypeError(f"task {self._tube} has an unsupported annotation: {error}")
-        problem = _describe_without_input(error)
+        problem = describe_without_input(error)
         return ValueError(f"invalid argument {name!r} of task {self._tube}: {problem}")
 
     def encode_result(self, value: object) -> bytes:
@@ -182,7 +182,7 @@ class CallCodec[R]:
         if value is None and converter.kind is NoneType:
             return b""
         try:
-            return converter.encode(value, "result")[0]
+            return converter.dump(value, "result")
         except Exception as error:  # a retry would only repeat the effects of the task
             try:
                 check_value(value)
@@ -190,7 +190,7 @@ class CallCodec[R]:
                 raise DeadLetter(problem) from None
             is_fatal = not isinstance(error, Change) or error.is_fatal
             if is_fatal and converter.kind not in (Any, object):
-                reason = _describe_without_input(error)
+                reason = describe_without_input(error)
                 raise DeadLetter(f"the task has run, but its result is invalid: {reason}") from None
             if isinstance(attempt := current_attempt.get(), FunctionAttempt):
                 attempt.drop_result("unconvertible", error)
@@ -208,6 +208,7 @@ class CallCodec[R]:
         if not body and self.has_result:
             raise ResultGone(f"{job} is done, but {end.error or 'its worker has sent no result'}")
         try:
-            return cast(R, self._converters["return"].decode(body or b"null"))
+            return cast(R, self._converters["return"].load(body or b"null"))
         except Exception as error:  # another version or language can have stored it
-            raise ValueError(f"{job} is done, but its result is invalid: {error}") from None
+            problem = describe_without_input(error)
+        raise ValueError(f"{job} is done, but its result is invalid: {problem}")

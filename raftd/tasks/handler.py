@@ -101,11 +101,14 @@ class TaskHandler:
         try:
             if task.puts:
                 task.send_sync(task.puts)
+            if not task.heirs:
+                _report_unread(task)
             if not (task.successors or task.heirs):
                 return result
             try:
                 job.delete(result or b"", put=task.successors + task.heirs)
             except KeyReused:  # another job has taken the key, and continues instead
+                _report_unread(task)
                 job.delete(result or b"", put=task.successors)
         except Refused as error:
             _reject_puts(error)
@@ -126,11 +129,14 @@ class TaskHandler:
         try:
             if task.puts:
                 await task.send(task.puts)
+            if not task.heirs:
+                _report_unread(task)
             if not (task.successors or task.heirs):
                 return result
             try:
                 await job.delete(result or b"", put=task.successors + task.heirs)
             except KeyReused:  # another job has taken the key, and continues instead
+                _report_unread(task)
                 await job.delete(result or b"", put=task.successors)
         except Refused as error:
             _reject_puts(error)
@@ -223,6 +229,11 @@ def _check_can_finish(task: RunningTask) -> None:
         raise task.pause
     if isinstance(attempt := current_attempt.get(), FunctionAttempt) and not attempt.can_succeed:
         raise Snooze(0)  # the worker reports the time limit or the cancellation instead, if any
+
+
+def _report_unread(task: RunningTask) -> None:
+    if task.workflow is not None and not task.workflow.is_cancelled:
+        task.workflow.report_unread()
 
 
 def _reject_puts(error: Refused) -> NoReturn:

@@ -24,7 +24,7 @@ from raftd.client.calls.attempts import current_attempt
 from raftd.client.calls.checkpoints import StepValuesFound, read_step
 from raftd.common.errors import reduce_error
 from raftd.tasks.clients import SharedClients
-from raftd.tasks.codec import CallCodec
+from raftd.tasks.codec import CallCodec, describe_without_input
 from raftd.tasks.values.converter import find_converter
 from raftd.tasks.values.hints import NoJsonForm
 from raftd.work import DeadLetter
@@ -346,9 +346,10 @@ def _create_decoder(name: str, kind: object) -> Callable[[StepValues[bytes]], St
 
     def decode(found: StepValues[bytes]) -> StepValues[Any]:
         try:
-            return StepValues(map(converter.decode, found), found.after, found.has_ended)
+            return StepValues(map(converter.load, found), found.after, found.has_ended)
         except Exception as error:  # validators are application code
-            raise ValueError(f"a value of step {name!r} is invalid: {error}") from None
+            problem = describe_without_input(error)
+        raise ValueError(f"a value of step {name!r} is invalid: {problem}")
 
     return decode
 

@@ -29,16 +29,17 @@ _BEYOND_ALL = MAX_JOURNAL_BYTES
 def write(
     job: operations.JobAndToken,
     name: str,
-    value: bytes | Successor,
+    body: bytes,
     resets_attempts: bool,
     run_s: float = 0,
     is_kept: bool = False,
+    successor: Successor | None = None,
 ) -> Call[Checkpointed]:
     """Store a value or put a child for a reserved job. The call raises StaleToken or TooLarge.
 
     Only the node validates a value's checkpoint, because its step has already checked the name.
     """
-    body, child = (value, None) if isinstance(value, bytes) else (b"", to_puts([value])[0])
+    child = None if successor is None else to_puts([successor])[0]
     checkpoint = operations.Checkpoint(
         job, name, body, child, resets_attempts, round(run_s * 1000), is_kept=is_kept
     )
@@ -49,7 +50,7 @@ def write(
         if isinstance(reply, r.TubeFull) and child is not None:
             raise TubeFull(f"tube {child.tube!r} is full (policy limit reached)")
         if isinstance(reply, r.JobTooBig):
-            size_bytes = len(value if isinstance(value, bytes) else value.body)
+            size_bytes = len(body if successor is None else successor.body)
             raise TooLarge(f"the value of {size_bytes:,} bytes {_TOO_LARGE}")
 
     call: Call[Checkpointed] = Call(

@@ -3,6 +3,8 @@
 The name of a checkpoint is one of these prefixes, followed by the name that the application has
 given to a step, a wait or a child. The prefix also has the number of a repeated name, and that of
 a try: `step#2:NAME`, `error#2/3:NAME`. The application's name can contain any character.
+
+White space can follow JSON and the id of a child (`raftd/common/trailers.py`).
 """
 
 import json
@@ -19,6 +21,10 @@ ERROR = "error:"
 #: A final failure that the task has handled, as JSON: `error`, `kind`, and a child's `outcome`.
 #: `after` is the number of checkpoints that were stored before the failure.
 FAILURE = "failure:"
+#: The failure of a wait for a signal that the task has cancelled. An empty signal follows it.
+ABANDONED = b'{"error":"the wait was cancelled","outcome":"cancelled"}'
+#: The mark that a step or a child runs for an exception that is not stored. It has the error.
+CLEANUP = "cleanup:"
 #: The value of a signal, as JSON. It is empty if the wait has ended without a value.
 SIGNAL = "signal:"
 #: The timeout of a wait or the length of a sleep, in milliseconds from the time of the checkpoint.
@@ -44,7 +50,7 @@ KICK = "kick:"
 
 _FIRST_PREFIXES = STEP, FAILURE, SIGNAL, DEADLINE, CHILD, RESULT
 #: The prefixes that are followed by a name, and those that are not.
-NAMED = *_FIRST_PREFIXES, START, ERROR, MAILBOX, TIMEOUT, KEEP
+NAMED = *_FIRST_PREFIXES, START, ERROR, CLEANUP, MAILBOX, TIMEOUT, KEEP
 UNNAMED = CANCEL, DEATH, KICK
 #: The beginnings of the checkpoints that a job can receive before it runs.
 RECEIVED = SIGNAL[:-1], MAILBOX

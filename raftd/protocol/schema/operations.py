@@ -335,7 +335,7 @@ _CheckpointName = Annotated[str, ValuesSince(13, checkpoint_names.is_new)]
 class Checkpoint(_Operation, frozen=True, tag=32):
     """Store `body` under `name` with a reserved job, unless the job already has that name.
 
-    With `child`, that job is put as a child, and its id is stored instead of `body`. `run_ms` is
+    With `child`, that job is put as a child, and its id is stored before `body`. `run_ms` is
     the duration of the step. With `resets_attempts`, a new checkpoint gives the job new attempts.
 
     With `is_imported`, the job must instead be buried and never have been reserved. The user needs

@@ -5,6 +5,7 @@ import re
 import shlex
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from itertools import pairwise
 from typing import Literal
 
 import msgspec
@@ -104,6 +105,12 @@ class _Timeline:
         #: The signals, and the deadlines whose waits have not ended.
         self._signals: dict[tuple[str, int], TimelineRow] = {}
         self._deadlines: dict[tuple[str, int], TimelineRow] = {}
+        #: The signals whose waits the task has cancelled.
+        self._abandoned = {
+            first.name
+            for first, second in pairwise(stored)
+            if first.prefix == names.FAILURE and second == names.Name(names.SIGNAL, first.name)
+        }
         #: The last death, and the tries that it has ended.
         self._death: TimelineRow | None = None
         self._interrupted: list[TimelineRow] = []
@@ -123,6 +130,8 @@ class _Timeline:
                 self._begin_try(name, time_s).state = "started"
             case names.ERROR:
                 _end(self._begin_try(name, time_s), "failed", time_s, _to_error(value))
+            case names.FAILURE if name.name in self._abandoned:
+                pass
             case names.FAILURE:
                 known = self._children.get(key) or self._steps.get(key) or self._signals.get(key)
                 row = known or self._begin_try(name, time_s)
@@ -137,7 +146,8 @@ class _Timeline:
                 self._drop_deadline(name.name)
                 self._deadlines[key] = self._append(name, "wait", time_s)
             case names.SIGNAL | names.TIMEOUT:
-                state: StepState = "received" if checkpoint.size_bytes else "elapsed"
+                empty: StepState = "abandoned" if name.name in self._abandoned else "elapsed"
+                state: StepState = "received" if checkpoint.size_bytes else empty
                 _end(self._end_wait(name, time_s), state, time_s, value)
             case names.UNREAD:
                 self._append(name, "wait", time_s).state = "unread"
@@ -322,8 +332,12 @@ def _to_replacement(signal: TimelineRow) -> list[str]:
 
 
 def _to_excerpt(checkpoint: CheckpointInfo) -> str:
-    is_cut = 0 < len(checkpoint.body) < checkpoint.size_bytes
-    return checkpoint.body.decode(errors="ignore") + "…" * is_cut
+    """Return the start of a value, without its trailer."""
+    body = checkpoint.body
+    value = body.rstrip()
+    has_trailer = b"\t" in body[len(value) :]
+    is_cut = 0 < len(body) < checkpoint.size_bytes and not has_trailer
+    return value.decode(errors="ignore") + "…" * is_cut
 
 
 def _to_error(value: str) -> str:

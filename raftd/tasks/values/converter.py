@@ -10,12 +10,15 @@ from typing import Any, get_args, get_origin
 
 import msgspec
 
+from raftd.common import trailers
 from raftd.common.json_values import describe_loss, dump_model, is_model, list_parts
-from raftd.tasks.values import hints
+from raftd.tasks.values import hints, traits
 from raftd.tasks.values.changes import Change, find_comparison
 from raftd.tasks.values.extra_types import USE_AN_ID, from_basic, to_basic, to_python
 from raftd.tasks.values.hints import NoJsonForm, list_field_types, needs_pydantic
 from raftd.tasks.values.models import create_model_functions
+
+_LINE_FEED = ord("\n")
 
 
 class Converter:
@@ -58,6 +61,20 @@ class Converter:
             problem = f"{name} ({type(value).__name__}) does not match its annotation as JSON"
             raise ValueError(f"{problem}: {errors[0]}; convert it first, or correct the annotation")
         raise errors[0]
+
+    def dump(self, value: object, name: str, checksums: bytes = b"") -> bytes:
+        """Do the same as `encode`, but append the traits to the JSON, behind `checksums`."""
+        data, found = self.encode(value, name)
+        if not found:
+            return data + checksums
+        return data + checksums + trailers.encode_traits(traits.encode({"": found}))
+
+    def load(self, body: bytes) -> Any:
+        """Do the same as `decode`, and restore the traits that `dump` has appended."""
+        value = self.decode(body)
+        if _LINE_FEED in body and (found := trailers.split_traits(body)[1]):
+            return traits.restore_arguments({"": value}, found)[""]
+        return value
 
     def _explain(self, value: object, name: str) -> None:
         """Raise ValueError for a part that JSON cannot hold. The libraries report only effects."""

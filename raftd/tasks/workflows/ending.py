@@ -8,10 +8,16 @@ from raftd.client.internal import Wakeup
 from raftd.client.internal import checkpoint_names as names
 from raftd.client.verdicts import VERDICTS
 from raftd.common.limits import MAX_AWAITED_CHILDREN, MAX_OTHER_WAITS
+from raftd.tasks.job import TaskFailed
 from raftd.tasks.workflows.errors import InvalidSignal, StepFailed
 from raftd.tasks.workflows.journal import AttemptJournal, Operation
 from raftd.tasks.workflows.store import POLL_S
 from raftd.work import DeadLetter, Retry
+
+_HANDLED_SIGNAL = (
+    "this is final, because a step or a wait has followed it, as in `except` or `finally`; put a "
+    "new job"
+)
 
 
 class Suspension(NamedTuple):
@@ -57,7 +63,10 @@ class FinalError(NamedTuple):
 
 
 def find_final_error(
-    raised: BaseException, causes: dict[StepFailed, Exception], cleaned_up: list[BaseException]
+    raised: BaseException,
+    journal: AttemptJournal,
+    causes: dict[StepFailed, Exception],
+    cleaned_up: list[BaseException],
 ) -> FinalError | None:
     """Return the verdict if another attempt must not follow the exception `raised`.
 
@@ -69,13 +78,22 @@ def find_final_error(
             is_own = cause is not None and not isinstance(cause, DeadLetter | Retry)
             return FinalError(DeadLetter(cause if cause and is_own else error.error), error.step)
         if isinstance(error, InvalidSignal):
-            return FinalError(DeadLetter(f"{error}; {error.remedy}"))
+            remedy = _HANDLED_SIGNAL if error.key in journal.stored else error.remedy
+            return FinalError(DeadLetter(f"{error}; {remedy}"))
     if isinstance(raised, Exception) and not isinstance(raised, VERDICTS):
         handled = {id(leaf) for each in cleaned_up for leaf in list_leaves(each)}
         if any(id(origin) in handled for origin in _list_origins(raised)):
             # A retry would continue after the cleanup.
             return FinalError(DeadLetter(raised), is_cleaned_up=True)
     return None
+
+
+def is_repeatable(error: BaseException) -> bool:
+    """Return whether the checkpoints make each later attempt raise `error` too."""
+    return all(
+        isinstance(leaf, StepFailed | TaskFailed | InvalidSignal) or not isinstance(leaf, Exception)
+        for leaf in list_leaves(error)
+    )
 
 
 def _list_origins(error: BaseException, depth: int = 0) -> Iterator[BaseException]:

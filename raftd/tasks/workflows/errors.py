@@ -38,10 +38,14 @@ class Halted(BaseException):
 
 
 class InvalidSignal(ValueError):
-    """The value `number` of a signal does not have the signal's type."""
+    """The value `number` of a signal does not have the signal's type.
 
-    def __init__(self, problem: str, job: int, name: str, number: int) -> None:
+    The checkpoint `key` is stored if the function goes on after this.
+    """
+
+    def __init__(self, problem: str, job: int, name: str, number: int, key: str) -> None:
         super().__init__(problem)
+        self.key = key
         options = ["--number", number] * (number > 1)
         command = format_command("signal", job, name, "VALUE", "--replace", *options)
         self.remedy = f"replace it with `{command}`, and then replay the job"

@@ -71,6 +71,8 @@ class Operation(msgspec.Struct, eq=False):
     kind: Kind
     name: str
     use: int = 1
+    #: The trailer that identifies the arguments of a step or a child.
+    checksums: bytes = b""
     #: The checkpoints that end it, and the one with which it has returned. For a step or a result,
     #: the first has its value, and the second its failure.
     keys: tuple[str, ...] = ()
@@ -80,6 +82,8 @@ class Operation(msgspec.Struct, eq=False):
     is_mailbox: bool = False
     #: Whether a cancellation of the job spares it.
     is_cleanup: bool = False
+    #: The exception for which a step or a child runs, if a later attempt may not raise it again.
+    cause: Exception | None = None
     #: The number of branches around it. The outermost learns first of a cancellation, because a
     #: `TaskGroup` would otherwise interrupt the cleanups of its branches.
     depth: int = 0
@@ -137,6 +141,12 @@ class AttemptJournal:
         #: The names and numbers that only earlier attempts have used, and those of other tasks.
         self.unreached: dict[tuple[str, int], None] = {}
         self.inherited: set[tuple[str, int]] = set()
+        #: The names and numbers of the cleanups in earlier attempts, and the errors behind them.
+        self.cleanups: dict[tuple[str, int], bytes] = {}
+        #: The cancelled waits for signals, until `close_signals`.
+        self.abandoned: list[Operation] = []
+        #: The names and numbers of the signals that have a value.
+        self._signals: list[tuple[str, int]] = []
         #: The step and the exception that end the attempt as soon as no step is running.
         self.error: tuple[str, Exception] | None = None
         self._uses: dict[str, int] = {}
@@ -170,6 +180,10 @@ class AttemptJournal:
                 self._since_death.append((name, use))
             elif use > self._uses.get(name, 0):
                 self.unreached[name, use] = None
+                if prefix == names.CLEANUP:
+                    self.cleanups[name, use] = body
+        elif prefix == names.SIGNAL and body:
+            self._signals.append((name, use))
         elif prefix == names.DEATH:
             if self._is_dead_letter and body.decode() != self._tube:
                 self.inherited.update(self._since_death)
@@ -202,6 +216,33 @@ class AttemptJournal:
         use = self._uses[name] = self._uses.get(name, 0) + 1
         self.unreached.pop((name, use), None)
         return use
+
+    def is_repeated(self, name: str) -> bool:
+        """Return whether this attempt or an earlier one has used a name twice."""
+        return self._uses.get(name, 0) > 1 or (name, 2) in self.unreached
+
+    def abandon(self, wait: Operation) -> None:
+        """Record that the function has cancelled its wait for a signal without `repeats`."""
+        self.abandoned.append(wait)
+        for key in wait.name_for(names.FAILURE), *wait.keys:
+            self._unreturned.pop(key, None)
+
+    def close_signals(self) -> None:
+        """Let the senders of the abandoned signals fail. Call this only if the function goes on."""
+        while self.abandoned:
+            if (wait := self.abandoned.pop()).keys[0] not in self.stored:
+                if (failure := wait.name_for(names.FAILURE)) not in self.stored:
+                    self.unsaved[failure] = names.ABANDONED
+                self.unsaved[wait.keys[0]] = b""
+
+    def list_unread(self) -> list[str]:
+        """Return the name of each signal whose value the function has not received."""
+        return [
+            name
+            for name, use in self._signals
+            if use > self.read_signals.get(name, 0)
+            if use == 1 or names.MAILBOX + name in self.stored  # others have ended a sleep
+        ]
 
     @property
     def resets_attempts(self) -> bool:
@@ -367,6 +408,7 @@ class AttemptJournal:
             assert value is not None
             key = operation.keys[1]
             body = msgspec.json.encode(msgspec.structs.replace(value, after=len(self.stored)))
+            body += operation.checksums
         self.unsaved.setdefault(key, body)
         return self._return(operation, key)
 

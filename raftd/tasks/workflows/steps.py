@@ -78,7 +78,10 @@ class StepRunner:
         if self._journal.unsaved:
             await store.save_unsaved()
         # After a failed attempt, the mark of a plain step shows where the next one has crashed.
-        is_marked = options.counts_crashes or (job.attempts and store.stores_tries)
+        # That of a second use shows that the name repeats, even if the step fails.
+        is_marked = options.counts_crashes or (
+            (job.attempts or step.use == 2) and store.stores_tries
+        )
         if is_marked and not (tries.is_open or tries.is_poll):
             await store.save(step.name_for(names.START, tries.number), b"")
             tries = tries._replace(is_open=True)

@@ -132,13 +132,15 @@ class JournalStore:
 
     # -- writing ----------------------------------------------------------------------------------
 
-    async def save(
-        self, key: str, value: bytes | Successor, run_s: float = 0, is_kept: bool = False
-    ) -> None:
+    async def save(self, key: str, value: bytes, run_s: float = 0, is_kept: bool = False) -> None:
         """Store a checkpoint after the unsaved ones, unless another value has come first."""
         if self._journal.unsaved:
             await self.save_unsaved()
         await self._write(key, value, run_s, is_kept)
+
+    async def save_child(self, key: str, child: Successor, checksums: bytes) -> None:
+        """Put a child, and store its id and `checksums`. This does not wait for room."""
+        await self._write(key, checksums, child=child)
 
     def save_in_background(self, key: str, value: bytes) -> None:
         """Send a checkpoint from any thread, ahead of the attempt's outcome."""
@@ -166,23 +168,26 @@ class JournalStore:
     def _resets_attempts(self, key: str) -> bool:
         return self._journal.resets_attempts and not key.startswith(_START)
 
-    def _to_write(
-        self, key: str, value: bytes | Successor, run_s: float = 0, is_kept: bool = False
-    ) -> Call[checkpoints.Checkpointed]:
-        resets_attempts = self._resets_attempts(key)
-        return checkpoints.write(self.reservation.key, key, value, resets_attempts, run_s, is_kept)
+    def _to_write(self, key: str, value: bytes) -> Call[checkpoints.Checkpointed]:
+        return checkpoints.write(self.reservation.key, key, value, self._resets_attempts(key))
 
     async def _write(
-        self, key: str, value: bytes | Successor, run_s: float = 0, is_kept: bool = False
+        self,
+        key: str,
+        value: bytes,
+        run_s: float = 0,
+        is_kept: bool = False,
+        child: Successor | None = None,
     ) -> None:
+        job, resets_attempts = self.reservation.key, self._resets_attempts(key)
         try:
-            call = self._to_write(key, value, run_s, is_kept)
-            reply = await self._send(call, waits_for_room=isinstance(value, bytes))
+            call = checkpoints.write(job, key, value, resets_attempts, run_s, is_kept, child)
+            reply = await self._send(call, waits_for_room=child is None)
         except Refused as error:
             if type(error) in (Refused, TooLarge):  # no attempt could store it
                 raise DeadLetter(str(error)) from None
             raise
-        body = value if isinstance(value, bytes) else b"%d" % reply.child
+        body = value if child is None else b"%d" % reply.child + value
         if not self._written(key, body, reply):
             await self.load(unless_stored=key)
 

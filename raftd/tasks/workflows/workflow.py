@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context
@@ -15,6 +16,7 @@ from raftd.client import JobResult, RaftdError, Successor, TimedOut
 from raftd.client.calls import checkpoints
 from raftd.client.errors import NO_ROOM_ERRORS, describe_error
 from raftd.client.internal import checkpoint_names as names
+from raftd.common import trailers
 from raftd.common.limits import MAX_ERROR_LENGTH
 from raftd.common.reporting import format_exact_seconds
 from raftd.tasks.context_variables import reset_variable
@@ -48,8 +50,13 @@ _INHERITED_NAME = (
     "steps of a dead_letter task their own names"
 )
 _SECOND_WAIT = (
-    "the job has already waited for the signal {!r}; for a series of values, declare it with "
-    "repeats=True"
+    "the job has already waited for the signal {!r}; for a series of values, or to wait again "
+    "after a timeout or a cancellation, declare it with repeats=True"
+)
+_OTHER_ARGUMENTS = (
+    "use {1} of the name {0!r} had other arguments in an earlier attempt, so its stored result may "
+    "belong to another item; compute the items and the arguments of a loop in a step, or add a key "
+    "of the item to the name"
 )
 _REPEATED_EFFECT = (
     "{} is outside of steps, so it would be repeated after the wait for {}; move it into a step"
@@ -59,6 +66,17 @@ _SKIPPED_CLEANUP = (
     "missed a cleanup; move new steps behind {0!r} and replay the job, or delete it"
 )
 _CLEANED_UP = "the failure is final, because a step has run for it in `except` or `finally`"
+_LEFT_CLEANUP = (
+    "an earlier attempt has begun {!r} in `except` or `finally`, so the job cannot continue as if "
+    "nothing had failed; put a new job. The error was: {}"
+)
+_EARLY_CLEANUP = (
+    "{!r} does not run for this error, because an earlier attempt has got further, and stored {!r}"
+)
+_PUT_IN_CLEANUP = (
+    "put_on_success() is in the cleanup of a cancelled job, which never succeeds; call put() in a "
+    "step instead, and replay the job"
+)
 _UNREACHED = (
     "an earlier attempt has stored {!r}, but this attempt did not reach it; names must be the same "
     "in each attempt, so compute a random value or a time in a step, and do not rename steps"
@@ -99,7 +117,9 @@ class Workflow:
         #: The exceptions behind the failures, and those whose handlers have called a step.
         self._causes: dict[StepFailed, Exception] = {}
         self._cleaned_up: list[BaseException] = []
-        self._has_raised_cancelled = False
+        #: The names whose first use has returned the outcome of a call with other arguments.
+        self._changed_names: set[str] = set()
+        self._has_raised_cancelled = self._has_put_in_cleanup = False
         #: Whether an operation has met the worker's interruption, and why one could not work.
         self._has_halted = False
         self._pause: Callable[[], Snooze] | None = None
@@ -145,16 +165,24 @@ class Workflow:
         self._journal.abort(step, error := DeadLetter(problem))
         raise error
 
+    def successor_added(self) -> None:
+        if self._has_raised_cancelled and _follows_cancellation(self._turns.find_handled()):
+            self._has_put_in_cleanup = True  # it is reported after the rest of the cleanup
+
     # -- operations -------------------------------------------------------------------------------
 
-    def open(self, kind: Kind, name: str, use: int = 0, is_exclusive: bool = True) -> Operation:
+    def open(
+        self, kind: Kind, name: str, use: int = 0, is_exclusive: bool = True, checksums: bytes = b""
+    ) -> Operation:
         """Return the operation for a call. Without `use`, count the name.
 
         With `is_exclusive`, concurrent branches cannot share the name.
         """
         if is_exclusive and not self._turns.may_use(name):
             self.reject("", _CONCURRENT_NAME.format(name))
-        operation = Operation(kind, name, use or self._journal.claim(name))
+        operation = Operation(kind, name, use or self._journal.claim(name), checksums)
+        if name in self._changed_names and operation.has_effect:
+            self.reject("", _OTHER_ARGUMENTS.format(name, 1))
         if (name, operation.use) in self._journal.inherited:
             self.reject("", _INHERITED_NAME.format(name))
         operation.is_late = self._turns.has_ended
@@ -163,6 +191,8 @@ class Workflow:
             operation.is_cleanup = operation.has_effect or _follows_cancellation(handled)
             if operation.has_effect and not any(each is handled for each in self._cleaned_up[-1:]):
                 self._cleaned_up.append(handled)
+            if operation.has_effect and isinstance(handled, Exception):
+                operation.cause = None if ending.is_repeatable(handled) else handled
         elif self._journal.is_cancelled and (operation.has_effect or self._has_raised_cancelled):
             operation.is_cleanup = self._turns.is_in_finally()
         return operation
@@ -185,20 +215,58 @@ class Workflow:
             self._turns.leave(operation, error)
             raise
         self._turns.leave(operation, None)
-        return self._journal.find(operation.key) or b""
+        body = self._journal.find(operation.key) or b""
+        if not body.endswith(operation.checksums):
+            self._check_arguments(operation, body)
+        return body
+
+    def _check_arguments(self, operation: Operation, body: bytes) -> None:
+        """Reject the outcome of another call, once it is known that the name repeats."""
+        if not trailers.has_checksums(operation.checksums, body):
+            if self._journal.is_repeated(operation.name):
+                self.reject("", _OTHER_ARGUMENTS.format(operation.name, operation.use))
+            self._changed_names.add(operation.name)
 
     async def _work(self, operation: Operation, work: Callable[[], Awaitable[None]]) -> None:
         if pause := self._store.find_pause(needs_room=operation.has_effect):
             self._pause, operation.state = pause, State.HELD
             return
-        outer, operation.state = scope.set(None) if self.is_async else None, State.NEW
+        journal, operation.state = self._journal, State.NEW
+        if journal.unreached and (error := self._find_wrong_path(operation)):
+            journal.abort("", error)
+            return
+        if journal.abandoned:
+            journal.close_signals()
+        if operation.cause is not None:
+            self._mark_cleanup(operation, operation.cause)
+        outer = scope.set(None) if self.is_async else None
         try:
             await work()
         except Exception as error:
-            self._journal.abort(operation.name, error)
+            journal.abort(operation.name, error)
         finally:
             if outer is not None:
                 reset_variable(outer)
+
+    def _find_wrong_path(self, operation: Operation) -> Exception | None:
+        """Return the error if new work contradicts the checkpoints that have not been reached."""
+        if operation.cause is None:
+            return self._find_left_cleanup()
+        stored, _ = next(iter(self._journal.unreached))
+        self._store.warn(_EARLY_CLEANUP.format(operation.name, stored))
+        return operation.cause
+
+    def _find_left_cleanup(self) -> DeadLetter | None:
+        for (name, use), error in self._journal.cleanups.items():
+            if (name, use) in self._journal.unreached and not self.is_cancelled:
+                return DeadLetter(_LEFT_CLEANUP.format(name, error.decode(errors="replace")))
+        return None
+
+    def _mark_cleanup(self, operation: Operation, cause: Exception) -> None:
+        key = operation.name_for(names.CLEANUP)
+        if key not in self._journal.stored and self._store.stores_tries:
+            text = describe_error(cause)[:MAX_ERROR_LENGTH]
+            self._journal.unsaved[key] = text.encode(errors="replace")
 
     async def step(self, step: Operation, call: StepCall, options: StepSettings) -> bytes:
         """Return the stored result of a step, which `call` computes. Raises StepFailed."""
@@ -229,12 +297,10 @@ class Workflow:
             await self._mark_mailbox(wait)
         wait.keys = (wait.name_for(names.TIMEOUT) if repeats else names.SIGNAL + name,)
         wait.is_mailbox = repeats
-        body = await self._wait(wait, names.SIGNAL + name, timeout_s)
-        if not repeats:
-            if name in self._awaited_signals:
-                self.reject("", _SECOND_WAIT.format(name))
-            self._awaited_signals.add(name)
-            journal.read_signals.update({name: 1} if body else {})
+        if repeats:
+            body = await self._wait(wait, names.SIGNAL + name, timeout_s)
+        else:
+            body = await self._wait_once(wait, timeout_s)
         # Once the function has handled an invalid value, a replacement must not change its path.
         key = wait.name_for(names.FAILURE)
         if (failure := journal.find(key)) is None:
@@ -244,7 +310,32 @@ class Workflow:
                 text = str(error)[:MAX_ERROR_LENGTH]
                 failure = journal.unsaved[key] = msgspec.json.encode(StoredFailure(text))
         number = names.parse(wait.key).use
-        raise InvalidSignal(decode_failure(failure).error, self._store.job.id, name, number)
+        raise InvalidSignal(decode_failure(failure).error, self._store.job.id, name, number, key)
+
+    async def _wait_once(self, wait: Operation, timeout_s: float) -> bytes:
+        """Return the only value of a signal. Cancelling the wait ends it, as its timeout does."""
+        journal, name = self._journal, wait.name
+        if name in self._awaited_signals:
+            self.reject("", _SECOND_WAIT.format(name))
+        self._awaited_signals.add(name)
+        try:
+            body = await self._wait(wait, wait.keys[0], timeout_s)
+        except asyncio.CancelledError:
+            if self._turns.halted is None and not (self.is_cancelled or self._store.is_stopped):
+                journal.abandon(wait)
+            else:
+                self._awaited_signals.remove(name)
+            raise
+        if journal.find(wait.name_for(names.FAILURE)) == names.ABANDONED:
+            raise asyncio.CancelledError  # the function is on its way to cancel it again
+        if body:
+            journal.read_signals[name] = 1
+        return body
+
+    def report_unread(self) -> None:
+        """Log the signals that end with the job."""
+        for name, count in Counter(self._journal.list_unread()).items():
+            self._store.warn(f"has ended without reading {count} value(s) of the signal {name!r}")
 
     async def _mark_mailbox(self, wait: Operation) -> None:
         if wait.name not in self._mailboxes:
@@ -284,7 +375,7 @@ class Workflow:
         async def work() -> None:
             await self._store.save_unsaved()
             try:
-                await self._store.save(key, child)
+                await self._store.save_child(key, child, spawn.checksums)
                 self._has_pending_children = True
             except NO_ROOM_ERRORS as error:  # the children may need this worker to make room
                 self._store.warn(f"waiting for room for the child {spawn.name!r}: {error}")
@@ -370,10 +461,14 @@ class Workflow:
         if raised is None:
             if self.is_cancelled and (skipped := journal.find_skipped_step()):
                 raise DeadLetter(_SKIPPED_CLEANUP.format(skipped))
+            if self._has_put_in_cleanup:
+                raise DeadLetter(_PUT_IN_CLEANUP)
+            if journal.cleanups and (left := self._find_left_cleanup()):
+                raise left
             for error, cause in self._causes.items():
                 store.warn(f"handled the failure of {error}", cause)
             return None
-        if final := ending.find_final_error(raised, self._causes, self._cleaned_up):
+        if final := ending.find_final_error(raised, journal, self._causes, self._cleaned_up):
             if final.is_cleaned_up:
                 store.warn(_CLEANED_UP)
             raise self._blame(final.step, final.verdict) from raised
@@ -405,6 +500,7 @@ class Workflow:
         """Return the verdict for the open operations, or raise the exception of a failed try."""
         journal, store, effect = self._journal, self._store, self._effect.description
         if not store.is_stopped:
+            journal.close_signals()
             await store.save_unsaved()
         waits = [each for each in operations if each.state is State.WAITING]
         if self._pause is not None or not waits:

@@ -98,7 +98,11 @@ def choose_checkpoint_operation(
         case "child":
             put = _choose_put(random, tubes, (CHILD + name).encode())
             return o.Checkpoint(
-                job, CHILD + name, b"", replace(put, jobs=put.jobs[:1]), resets_attempts
+                job,
+                CHILD + name,
+                b" " * len(body),
+                replace(put, jobs=put.jobs[:1]),
+                resets_attempts,
             )
     prefix, seen = random.choice((SIGNAL, RESULT)), random.choice((0, 1, 2, 3, 10))
     delay_ms = random.choice((700, 8_000, ENDLESS_PAUSE_MS))

@@ -51,7 +51,7 @@ def checkpoint(queue: Queue, session: AnySession, operation: o.Checkpoint) -> r.
         cost.add_put(queue, put, (put.tube,))
         cost.memory_bytes += sizes.PARENT * (job.id not in queue.workflows.parents)
         cost.may_overfill = put.tube == job.tube.name  # its jobs may all be waiting for room
-        body = b"%d" % child_id
+        body = b"%d" % child_id + (body if queue.rules.describes_children else b"")
     prefix, step, _, _ = names.parse(name)
     if prefix == MAILBOX:  # an imported id would name another job
         body = b""

@@ -55,7 +55,7 @@ def store(
         cost.add_put(model, put, [put.tube])
         cost.memory += 610 * (job["id"] not in model.parents)
         cost.may_overfill = put.tube == job["tube"]
-        body = b"%d" % (model.last_id + 1)
+        body = b"%d" % (model.last_id + 1) + body * (model.level >= tracking.CLEANUP_LEVEL)
     body = b"" if name.startswith("mailbox:") else body
     mark = f"keep:{name.partition(':')[2]}" if is_kept and name.startswith("step") else ""
     if refusal := _admit(model, key, job, name, body, cost, not is_imported, mark):

@@ -156,6 +156,15 @@ def test_child_is_put_once_and_its_end_wakes_the_parent():
     assert queue.machine.policies.finished.find(first, queue.now).result == b"label"
 
 
+@pytest.mark.parametrize(("level", "trailer"), [(12, b""), (13, b" \t")])
+def test_body_follows_the_id_of_a_child_from_level_13(level, trailer):
+    queue = Journals()
+    id = queue.add("reserved")
+    queue.machine.level, token = level, queue.machine.jobs[id].token
+    queue.request(o.Checkpoint((id, token), "child:a", b" \t", o.Put("packs", [JOB])))
+    assert queue.values(id) == {"child:a": b"%d" % (id + 1) + trailer}
+
+
 def test_wait_for_children_that_have_ended_has_no_delay():
     queue = Journals()
     id = queue.add("reserved")

@@ -1,0 +1,368 @@
+"""Attempts that meet other code, items or signals than the earlier ones, on a real node."""
+
+import asyncio
+import traceback
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from functools import partial
+from types import SimpleNamespace
+from zoneinfo import ZoneInfo
+
+import pytest
+from msgspec import Raw
+from pydantic import BaseModel
+
+from raftd.tasks import Cancelled, Signal, StepFailed, sleep, step_sync
+from raftd.tasks.workflows.checksums import compute_checksums
+from tests.packages.tasks.effects import run
+
+pytestmark = pytest.mark.slow
+
+DAY = timedelta(days=1)
+payment = Signal("payment", int)
+
+# -- cleanups for ordinary exceptions -----------------------------------------------------------
+
+
+@pytest.mark.parametrize("has_next_step", [True, False])
+def test_replay_does_not_skip_the_cleanup_of_an_exception(app, queue, effects, has_next_step):
+    @app.task
+    async def order() -> None:
+        await effects.step("charge")
+        try:
+            effects.run("check")
+            if has_next_step:
+                await effects.step("ship")
+        except Exception:
+            await effects.step("refund")
+            raise
+
+    job, effects.failures["check"] = order.put_sync(), 1
+    assert run(app) == ["dead-lettered"]
+    queue.kick(order.tube)
+    assert (run(app), effects) == (["dead-lettered"], ["charge", "check", "refund", "check"])
+    assert "has begun 'refund'" in (error := job.status_sync().error)
+    assert error.endswith("ConnectionError: check is down")
+
+
+def test_retry_of_a_cleanup_does_not_continue_the_normal_path(app, effects):
+    @app.task
+    def lease() -> None:
+        try:
+            effects.run("check")
+            step_sync("write", effects.run, "write")
+        finally:
+            step_sync("unlock", effects.run, "unlock")
+
+    effects.failures = {"check": 1, "unlock": 1}
+    lease.put_sync()
+    assert (run(app, 2), effects) == (["failed", "dead-lettered"], ["check", "unlock", "check"])
+
+
+def test_replay_continues_if_the_cleanup_is_on_the_normal_path(app, queue, effects):
+    @app.task
+    def lease() -> None:
+        try:
+            effects.run("check")
+        finally:
+            step_sync("unlock", effects.run, "unlock")
+        step_sync("mail", effects.run, "mail")
+
+    effects.failures["check"] = 1
+    lease.put_sync()
+    assert run(app) == ["dead-lettered"]
+    queue.kick(lease.tube)
+    assert (run(app), effects) == (["done"], ["check", "unlock", "check", "mail"])
+
+
+def test_exception_before_a_stored_step_starts_no_cleanup(app, effects, caplog):
+    @app.task
+    async def order() -> None:
+        try:
+            effects.run("check")
+            await effects.step("ship")
+        except Exception:
+            await effects.step("refund")
+            raise
+        await payment.wait()
+
+    job = order.put_sync()
+    run(app)
+    effects.failures["check"] = 9
+    payment.send_sync(job, 1)
+    assert (run(app), job.status_sync().error) == (["failed"], "ConnectionError: check is down")
+    assert "'refund' does not run for this error" in caplog.text
+    effects.failures.clear()
+    assert (run(app), effects) == (["done"], ["check", "ship", "check", "check"])
+
+
+def test_invalid_signal_with_a_cleanup_is_reported_as_final(app, queue, effects):
+    @app.task
+    async def order() -> int:
+        try:
+            return await payment.wait()
+        finally:
+            await effects.step("log")
+
+    job = order.put_sync()
+    queue.send_signal(job.id, "payment", json="seven")
+    assert run(app) == ["dead-lettered"]
+    assert "this is final" in (error := job.status_sync().error)
+    assert "--replace" not in error
+
+
+def test_successor_in_the_cleanup_of_a_cancelled_job_is_a_mistake(app, effects):
+    apologize = app.task(name="apologize")(lambda: None)
+
+    @app.task
+    async def order() -> None:
+        try:
+            await sleep("nap", DAY)
+        except Cancelled:
+            apologize.put_on_success()
+            await effects.step("refund")
+
+    job = order.put_sync()
+    run(app)
+    job.cancel_sync()
+    assert (run(app), effects) == (["dead-lettered"], ["refund"])
+    assert "call put() in a step" in job.status_sync().error
+
+
+# -- repeated names -----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_child", [True, False])
+@pytest.mark.parametrize("done", [1, 2])
+def test_loop_in_another_order_is_dead_until_it_is_restored(app, queue, effects, is_child, done):
+    items, pay = list("abc"), app.task(name="pay")(lambda item: effects.run(item))
+
+    @app.task
+    def pay_all() -> None:
+        for number, item in enumerate(items):
+            if number == done:
+                payment.wait_sync()
+            if is_child:
+                pay.spawn_sync("pay", item)
+            else:
+                step_sync("pay", effects.run, item)
+
+    job = pay_all.put_sync()
+    run(app)
+    items.reverse()
+    payment.send_sync(job, 1)
+    assert (run(app), len(effects)) == (["dead-lettered"], done)
+    assert "use 1 of the name 'pay' had other arguments" in job.status_sync().error
+    items.reverse()
+    queue.kick(pay_all.tube)
+    run(app)
+    assert (job.status_sync().state, sorted(effects)) == ("done", items)
+
+
+@pytest.mark.parametrize("rows", ["ab", "abcd"])
+def test_loop_over_the_remaining_rows_skips_none_silently(app, effects, rows):
+    @app.task
+    def pay_open() -> None:
+        for row in rows[bool(effects) :]:
+            step_sync("pay", effects.run, row)
+
+    effects.failures["b"] = 1
+    pay_open.put_sync()
+    assert run(app, 2) == ["failed", "dead-lettered"]
+
+
+def test_stored_failure_is_not_raised_for_another_item(app, effects):
+    items = ["a", "b"]
+
+    @app.task(max_attempts=1)
+    def pay_all() -> None:
+        for item in items:
+            with suppress(StepFailed):
+                step_sync("pay", effects.run, item)
+        payment.wait_sync()
+
+    job, effects.failures["a"] = pay_all.put_sync(), 1
+    run(app)
+    items[0] = "c"
+    payment.send_sync(job, 1)
+    assert run(app) == ["dead-lettered"]
+
+
+def test_single_use_can_have_other_arguments_and_any_use_further_ones(app):
+    further = []
+
+    @app.task
+    def order() -> None:
+        step_sync("log", lambda _: None, datetime.now())
+        for item in "ab":
+            step_sync("pay", lambda *_: None, item, *further)
+        payment.wait_sync()
+
+    job = order.put_sync()
+    run(app)
+    further.append("EUR")
+    payment.send_sync(job, 1)
+    assert run(app) == ["done"]
+
+
+@dataclass
+class Line:
+    order: int
+    article: str
+
+
+class Row(SimpleNamespace):
+    def pay(self): ...
+
+
+CALLS = {
+    "keyword": lambda item: (print, (), {"end": item}),
+    "object": lambda item: (print, [Row(id=item, loaded=datetime.now())], {}),
+    "dictionary": lambda item: (print, [{"id": item, "loaded": datetime.now()}], {}),
+    "record": lambda item: (print, [Line(7, item)], {}),
+    "model": lambda item: (print, [Patch(email=item)], {}),
+    "batch": lambda item: (print, [[Row(id=item)]], {}),
+    "partial": lambda item: (partial(print, item), [object()], {}),
+    "method": lambda item: (Row(id=item).pay, (), {}),
+    "closure": lambda item: (lambda: item, (), {}),
+    "default": lambda item: (lambda item=item: item, (), {}),
+}
+
+
+@pytest.mark.parametrize("form", CALLS)
+def test_checksums_depend_on_the_item_alone(form):
+    first, again, other = (compute_checksums(*CALLS[form](item)) for item in "aab")
+    assert first == again != other
+
+
+def test_checksums_omit_what_the_function_changes():
+    runs, seen = 0, []
+
+    def act():
+        nonlocal runs
+        seen.append(runs := runs + 1)
+
+    act()
+    assert compute_checksums(act, (), {}) == compute_checksums(seen.append, (), {}) == b""
+
+
+# -- signals that are not read ------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("pause_s", [0, 0.02])
+def test_signal_is_rejected_after_its_wait_has_lost_a_race(app, effects, pause_s, caplog):
+    async def ship_if_paid():
+        await Signal("paid", None).wait()
+        await effects.step("ship")
+
+    @app.task
+    async def order() -> None:
+        paid, timer = map(asyncio.create_task, (ship_if_paid(), sleep("deadline", 0)))
+        await asyncio.wait([paid, timer], return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.sleep(pause_s)
+        paid.cancel()
+        await payment.wait()
+
+    job = order.put_sync()
+    run(app)
+    assert not Signal("paid", None).send_sync(job, None)
+    payment.send_sync(job, 1)
+    assert (run(app), effects) == (["done"], [])
+    assert "without reading" not in caplog.text
+
+
+def test_cancelled_wait_cannot_be_repeated(app):
+    @app.task
+    async def order() -> None:
+        paid = asyncio.create_task(payment.wait())
+        await sleep("deadline", 0)
+        paid.cancel()
+        await payment.wait()
+
+    job = order.put_sync()
+    assert run(app) == ["dead-lettered"]
+    assert "declare it with repeats=True" in job.status_sync().error
+
+
+@pytest.mark.parametrize("has_successor", [True, False])
+def test_message_after_the_last_wait_is_logged_or_passed_on(app, caplog, has_successor):
+    inbox = Signal("inbox", str, repeats=True)
+
+    @app.task
+    def chat(is_first: bool) -> None:
+        if not inbox.wait_sync(timeout=0):
+            step_sync("summary", lambda: inbox.send_sync(job, "late"))
+        if has_successor and is_first:
+            chat.using(unique="ann").put_on_success(False)
+
+    job = chat.using(unique="ann").put_sync(True)
+    run(app)
+    assert ("without reading 1 value(s) of the signal 'inbox'" in caplog.text) != has_successor
+
+
+# -- values -------------------------------------------------------------------------------------
+
+
+class Patch(BaseModel):
+    name: str | None = None
+    email: str | None = None
+
+
+Edit = tuple[Patch, datetime]
+EDIT = Patch(name="Ann"), datetime(2027, 3, 20, 9, tzinfo=ZoneInfo("Europe/Berlin"))
+
+
+def load_edit(version: int = 1) -> Edit:
+    return EDIT
+
+
+def test_signals_and_results_keep_their_unset_fields_and_zones(app, queue):
+    seen, edit, load = [], Signal("edit", Edit), app.task(load_edit)
+
+    @app.task
+    def apply() -> Edit:
+        seen[:] = step_sync("load", load_edit, 2), load.spawn_sync("child").result_sync()
+        seen.append(edit.wait_sync())
+        return EDIT
+
+    job = apply.put_sync()
+    run(app)
+    values = job.read_sync("load", Edit)
+    assert next(queue.checkpoints(job.id)).json[0] == {"name": "Ann", "email": None}
+    edit.send_sync(job, EDIT)
+    run(app)
+    found = [
+        (patch.model_fields_set, at.tzinfo) for patch, at in (*seen, *values, job.result_sync())
+    ]
+    assert found == [({"name"}, EDIT[1].tzinfo)] * 5
+
+
+@pytest.mark.parametrize("end", ["\n", "\r\n", " ", "\n" + " " * 16, "\n\t\t"])
+def test_white_space_of_another_sender_is_no_trailer(app, queue, end):
+    job = app.task(name="order")(lambda: payment.wait_sync()).put_sync()
+    queue.send_signal(job.id, "payment", json=Raw(f"7{end}"))
+    assert (run(app), job.result_sync(0)) == (["done"], 7)
+
+
+class Login(BaseModel):
+    user: str
+    password: str
+
+
+def test_errors_do_not_quote_a_signal_or_a_result(app, queue, caplog):
+    login, secret = Signal("login", Login), {"password": "hunter2"}
+
+    def load() -> Login:
+        return secret
+
+    by_signal = app.task(name="wait")(lambda: login.wait_sync()).put_sync()
+    by_step = app.task(name="load")(lambda: step_sync("load", load)).put_sync()
+    queue.send_signal(by_signal.id, "login", json=secret)
+    with pytest.raises(ValueError, match="user: Field required") as raised:
+        login.send_sync(by_signal, secret)
+    assert run(app) == ["dead-lettered"] * 2
+    jobs = [queue.peek(job.id) for job in (by_signal, by_step)]
+    texts = [caplog.text, *traceback.format_exception(raised.value)]
+    assert "hunter2" not in "".join(texts + [job.error + job.traceback for job in jobs])
+    assert raised.value.__context__ is None
