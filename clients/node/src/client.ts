@@ -15,10 +15,11 @@ import type {
 } from "./core/protocol.js";
 import * as protocol from "./core/protocol.js";
 import { type Session, type Timeout, WAIT_SLICE_MS } from "./core/session.js";
+import { declare } from "./declarations.js";
 import { Driver } from "./driver.js";
 import { NotAuthorized, NotFound, RaftdError, TimedOut, Unreachable } from "./errors.js";
 import type { Job, Untyped } from "./job.js";
-import { decodePolicy, encodePolicy, type Policy } from "./policies.js";
+import { decodePolicy, type Policy } from "./policies.js";
 import {
   type ParentOptions,
   type Payload,
@@ -431,10 +432,20 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
     return fields && decodePolicy(fields);
   }
 
-  /** Replace the whole policy of a tube, or remove it with null. */
+  /**
+   * Declare the policy of a tube, or remove it with null. A field that the last call has named, and
+   * this one omits, is reset. A field that an operator has set stays, with a warning, until a call
+   * changes that field.
+   */
   async setPolicy(tube: TubeOf<Tubes>, policy: Policy | null): Promise<void> {
-    const fields = policy === null ? null : encodePolicy(policy);
-    await this.#call(protocol.setPolicy(check.tubeName(tube), fields));
+    check.tubeName(tube);
+    if (policy === null) return void (await this.#call(protocol.setPolicy(tube, null)));
+    const overrides = await declare((request) => this.#call(request), tube, policy);
+    if (!overrides.length) return;
+    this.#hooks.logger.warn(
+      `raftd: the policy of tube ${tube} keeps its own ${overrides.join(", ")}; ` +
+        "to end that override, use `raftd tube set`",
+    );
   }
 
   /** Create or replace a schedule. An unchanged one is kept, so each process can set it. */

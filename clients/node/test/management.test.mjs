@@ -37,6 +37,41 @@ test("each field of a policy means the same as over HTTP, and is read back", asy
   assert.equal(await queue.policy("all"), undefined);
 });
 
+test("an operator's fields stay until the program changes them", async (t) => {
+  const queue = cluster.connect(t);
+  const declare = async (policy) => {
+    await queue.setPolicy("declared", policy);
+    return queue.policy("declared");
+  };
+  await cluster.setPolicy("declared", { max_jobs: 9, max_attempts: 1 });
+  const first = { maxAttempts: 10, concurrency: 8, retainMs: 5000 };
+  assert.deepEqual(await declare(first), { ...first, maxJobs: 9 });
+  await cluster.raftd("tube set declared rate=5 concurrency=2 max_jobs=");
+  const overrides = { rate: 5, concurrency: 2 };
+  assert.deepEqual(await declare(first), { ...first, ...overrides });
+  assert.match(queue.logged.at(-1), /tube declared keeps its own concurrency, rate; to end/);
+  assert.deepEqual(await declare({ concurrency: 8 }), overrides);
+  assert.deepEqual(await declare({ concurrency: 4 }), { rate: 5, concurrency: 4 });
+  assert.deepEqual(await declare({ rate: undefined }), {});
+});
+
+test("an override ends with the field that it requires", async (t) => {
+  const queue = cluster.connect(t);
+  await queue.setPolicy("requires", { rate: 5 });
+  await cluster.raftd("tube set requires burst=3 max_jobs=9");
+  await queue.setPolicy("requires", {});
+  assert.deepEqual(await queue.policy("requires"), { maxJobs: 9 });
+});
+
+test("processes that start together or again write their policy once", async (t) => {
+  const start = () => cluster.connect(t).setPolicy("together", { maxAttempts: 3 });
+  const readVersion = async () => (await cluster.http("GET", "tubes/together/policy")).version;
+  await Promise.all(Array.from({ length: 5 }, start));
+  const version = await readVersion();
+  await start();
+  assert.equal(await readVersion(), version);
+});
+
 test("a rate is stored exactly", async (t) => {
   const queue = cluster.connect(t);
   for (const rate of [1 / 3600, 130 / 86_400, 0.0015, 0.0025, 1 / 3, 5]) {

@@ -60,7 +60,8 @@ test("a request that an older node would misread is refused", () => {
     }
   }
   const [operation, read] = takeRequests();
-  const [[, policy]] = operation[4][1];
+  const [[, policy, ...rest]] = operation[4][1];
+  assert.deepEqual(rest, [null]);
   assert.deepEqual([policy.length, policy[13], read.at(-1)], [25, 1, false]);
   const refusal = "Refused: not all nodes support this operation yet; upgrade all nodes";
   assert.deepEqual(errors, [refusal, refusal]);

@@ -22,6 +22,8 @@ const WORKFLOWS_LEVEL = 13;
 const ERASURE_LEVEL = 13;
 /** From this level on, a subscription can have more than 100 tubes. */
 const MANY_TUBES_LEVEL = 13;
+/** From this level on, a declaration is stored beside a policy. */
+const DECLARATIONS_LEVEL = 13;
 /** From this level on, a delete can have a result for each job. */
 const RESULT_LIST_LEVEL = 13;
 export const MAX_CREDIT = 1000;
@@ -94,6 +96,7 @@ export function toError([tag, ...fields]: Fields): errors.RaftdError | undefined
     case 31:
       return new errors.TubeFull("the tube is full (policy limit reached); no job was put");
     case 33:
+      if (fields[0] === "conflict") return undefined; // an ordinary result of `setPolicy`
       return new errors.Refused(
         fields[0] === "circle"
           ? "the chain of dead letter tubes would contain a cycle, or be too long"
@@ -831,18 +834,54 @@ export function policy(tube: string): Request<Fields | undefined> {
   return read([27, tube], ([, [found]]) => found?.[2]);
 }
 
+/** The policy that a program has declared last. `options` lists the fields that it has named. */
+export interface Declaration {
+  readonly fields: Fields;
+  readonly options: string[];
+  readonly digest: string;
+  readonly previousDigest: string;
+}
+
+/** The policy of a tube. The version is 0 if it has none. */
+export interface StoredPolicy {
+  readonly version: number;
+  readonly fields: Fields | undefined;
+  readonly declaration: Declaration | undefined;
+}
+
+export function storedPolicy(tube: string): Request<StoredPolicy> {
+  return read([27, tube], ([, [found], , declarations]) => {
+    const declared = declarations?.[0]?.[1];
+    const [fields, options, digest, previousDigest] = declared ?? [];
+    const declaration = declared && { fields, options, digest, previousDigest };
+    return { version: found?.[1] ?? 0, fields: found?.[2], declaration };
+  });
+}
+
 /** Return whether a policy limits reservations, or allows only one attempt. */
 export function isLimited(policy: Fields): boolean {
   const { 0: maxAttempts, 10: rate, 12: concurrency, 18: groupConcurrency, 19: isOrdered } = policy;
   return maxAttempts === 1 || Boolean(rate || concurrency || groupConcurrency || isOrdered);
 }
 
-export function setPolicy(tube: string, to: Fields | null): Request<void> {
+/** Replace or remove a policy. The result is false if its version is not `version`. */
+export function setPolicy(
+  tube: string,
+  to: Fields | null,
+  version: number | null = null,
+  declaration?: Declaration,
+): Request<boolean> {
   const { 25: discardsResults } = to ?? [];
+  const { fields, options, digest, previousDigest } = declaration ?? {};
+  const declared = declaration ? ([fields, options, digest, previousDigest] as Fields) : null;
+  // A node rejects a change with a field that it does not know, even if that is false.
+  const toChange = (level: number) =>
+    level < DECLARATIONS_LEVEL
+      ? [tube, to?.slice(0, 25) ?? null, version]
+      : [tube, to, version, declared];
   return {
-    ...operation([], ignore),
-    // A node rejects a policy with a field that it does not know, even if that is false.
-    fields: (level = LEVEL) => [17, [[tube, to && level < RESULTS_LEVEL ? to.slice(0, 25) : to]]],
+    ...operation([], ([tag]) => tag !== 33),
+    fields: (level = LEVEL) => [17, [toChange(level)]],
     level: discardsResults ? RESULTS_LEVEL : MIN_LEVEL,
   };
 }
