@@ -72,10 +72,10 @@ export class Cancelled extends RaftdError {
   }
 }
 
-/** The attempt has ended, and the handler will run again from its start. Catching has no effect. */
+/** The attempt has ended before a step or a child has succeeded. Catching has no effect. */
 export class Halted extends RaftdError {
   constructor() {
-    super("the attempt has ended, for example because the job waits without a worker");
+    super("the attempt has ended, for example because a step has failed and will be retried");
   }
 }
 

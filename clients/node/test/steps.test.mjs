@@ -134,7 +134,7 @@ test("signals and checkpoints need a job and valid arguments", async (t) => {
   await assert.rejects(queue.sendSignal(1, "approval", { by: "Ann" }), /unknown option by/);
 });
 
-test("a wait unwinds the handler without running steps, and successors are put once", async (t) => {
+test("a wait runs neither catch nor finally, and successors are put once", async (t) => {
   const s = new Scenario(t);
   await s.start(async (job) => {
     job.addSuccessor(s.childTube, { json: "notify" });
@@ -150,8 +150,29 @@ test("a wait unwinds the handler without running steps, and successors are put o
   await s.awaits("deadline:nap");
   await s.queue.sendSignal(s.id, "nap");
   await until(() => s.count("notify"));
-  assert.deepEqual(s.effects, ["Halted", "finally", "notify"]);
+  assert.deepEqual(s.effects, ["finally", "notify"]);
 });
+
+for (const [name, wait] of Object.entries({
+  "a signal": (job) => job.waitFor("go"),
+  "a child": async (job) => (await job.spawn("a", "unserved", { json: 1 })).result(),
+  "a poll": (job) => job.step("a", () => new Snooze({ delayMs: DAY_MS })),
+  "a race that it has lost": (job) => job.sleep("a", DAY_MS),
+  "its next worker": (job, s) =>
+    job.step("a", () => void s.worker.stop()).then(() => job.step("b", assert.fail)),
+})) {
+  test(`nothing is caught when a branch waits for ${name}`, async (t) => {
+    const s = new Scenario(t);
+    let hasBegun;
+    await s.start((job) => {
+      hasBegun = true;
+      const branch = wait(job, s).catch((error) => s.run(error.name));
+      return name.includes("race") ? Promise.race([branch, job.sleep("timer", 0)]) : branch;
+    });
+    await until(async () => hasBegun && !(await s.queue.stats(s.tube)).reserved);
+    assert.deepEqual([s.effects, s.warnings], [[], []]);
+  });
+}
 
 test("a suspended handler leaves nothing in memory", async (t) => {
   setFlagsFromString("--expose-gc");

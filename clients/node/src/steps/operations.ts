@@ -115,6 +115,12 @@ export function hasOwnRules({ options }: Step): boolean {
   return (maxAttempts ?? backoff ?? retryOn ?? timeLimitMs) !== undefined;
 }
 
+/** Return whether an operation waits for an event, as a step does after a `Snooze`. */
+export function isWait(operation: Operation): boolean {
+  if (operation.kind === "step") return operation.pollAt !== undefined;
+  return operation.kind !== "spawn" || operation.retryAt !== undefined;
+}
+
 export function examine(operation: Operation, facts: Facts): State {
   switch (operation.kind) {
     case "step":

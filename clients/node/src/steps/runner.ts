@@ -2,8 +2,11 @@
  * The driver of a journal: it performs the journal's actions, and ends the attempt.
  *
  * Each turn of the event loop returns at most one result, so the handler has run as far as it can
- * before the next action is chosen. When the attempt ends, all open and later calls reject with
- * `Halted`. That unwinds the handler, and frees its locks and its places in a limiter.
+ * before the next action is chosen.
+ *
+ * When the attempt ends, calls that merely wait never settle, because a rejection would run the
+ * `catch` blocks of a healthy job. The other open and later calls reject with `Halted`, so that a
+ * failed step, and those queued behind it, free their places in a limiter.
  */
 
 import { AsyncResource } from "node:async_hooks";
@@ -24,7 +27,7 @@ import type { Performer } from "./calls.js";
 import { NO_KEY, toId, toName } from "./checkpoints.js";
 import { type Action, Journal, POLL_MS } from "./journal.js";
 import { QUIET_MS, takeQuietMs, wakeForBranch } from "./late_branches.js";
-import type { Join, Operation, Spawn, Work } from "./operations.js";
+import { isWait, type Join, type Operation, type Spawn, type Work } from "./operations.js";
 import { Stay } from "./stay.js";
 import { type StepHost, StepRunner } from "./step_runner.js";
 import { Store } from "./store.js";
@@ -200,15 +203,20 @@ export class Runner implements Performer {
   #settle(operations: Operation[], outcome: Ending<Buffer>): void {
     const settle = () => {
       for (const operation of operations) {
-        const caller = this.#callers.get(operation);
-        this.#callers.delete(operation);
-        if (caller?.onAbort) operation.signal?.removeEventListener("abort", caller.onAbort);
+        const caller = this.#takeCaller(operation);
         if ("value" in outcome) caller?.resolve(outcome.value);
         else caller?.reject(outcome.thrown);
       }
     };
     if ("value" in outcome) settle();
     else rejectQuietly(settle);
+  }
+
+  #takeCaller(operation: Operation): Caller | undefined {
+    const caller = this.#callers.get(operation);
+    this.#callers.delete(operation);
+    if (caller?.onAbort) operation.signal?.removeEventListener("abort", caller.onAbort);
+    return caller;
   }
 
   // -- events of the attempt ----------------------------------------------------------------------
@@ -461,6 +469,10 @@ export class Runner implements Performer {
 
   #unwind(): void {
     this.#held.length = 0;
+    const isHandedBack = this.#stop?.pause && this.host.isStopping;
+    for (const operation of this.#callers.keys()) {
+      if (isHandedBack || isWait(operation)) this.#takeCaller(operation);
+    }
     if (!this.#callers.size || this.#futileCalls >= MAX_FUTILE_CALLS) return;
     this.#isUnwinding = true;
     this.#settle([...this.#callers.keys()], { thrown: new Halted() });
