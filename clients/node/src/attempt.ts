@@ -238,7 +238,10 @@ export class Attempt implements JobContext, RunnerHost {
   /** Free the slot of a cancelled job. It stays reserved, because its handler can still succeed. */
   #detach(): void {
     this.#freeSlot();
-    this.warn("the handler ignores its signal, so the job is cancelled only when the handler ends");
+    this.warn(
+      "the handler ignores its signal, so the cancelled job stays reserved until the handler ends " +
+        "or the worker stops",
+    );
   }
 
   /** Release the job of an aborted handler that has not ended, and report the handler. */

@@ -71,7 +71,7 @@ test("the guide's examples compile strictly and run, in both module systems", as
     const worker = start(`worker.${extension}`);
     await until(() => worker.output.includes(`job ${id}: sent`));
     assert.equal(await complete(`wait.${extension}`), "done sent\n");
-    worker.kill("SIGTERM");
+    worker.kill(extension === "mts" ? "SIGINT" : "SIGTERM");
     assert.equal(await worker.status, 0);
     assert.match(await complete(`history.${extension}`), /^done bob@example.com sent\n/);
     assert.equal(await complete(`report.${extension}`), "2 of 2 pages: 100 200\n");
