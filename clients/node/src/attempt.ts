@@ -319,7 +319,11 @@ export class Attempt implements JobContext, RunnerHost {
       // The cluster postpones a job whose successors lack room, unless it has a single attempt.
       return this.#fail(error, lacksRoom(error) && this.#job.attempt > 1);
     }
-    if (!this.reservation.needsCleanup) this.host.completed(this.#job, value);
+    if (this.reservation.needsCleanup) return;
+    // A successor that takes over the job's key also receives its signals.
+    const unread = this.#successors.some(({ unique }) => unique) ? [] : this.#runner?.unreadSignals;
+    if (unread?.length) this.warn(`the job has ended with unread signals: ${unread.join(", ")}`);
+    this.host.completed(this.#job, value);
   }
 
   /** The work is done, so a result that cannot be stored must not make the job run again. */

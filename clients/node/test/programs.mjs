@@ -167,7 +167,8 @@ class Run {
 
   check() {
     const { outcome, error, warnings } = this.cluster;
-    assert.deepEqual([...this.problems, ...warnings], []);
+    const unexpected = warnings.filter((each) => !each.includes("unread signals"));
+    assert.deepEqual([...this.problems, ...unexpected], []);
     assert.ok(outcome, "the job has not ended");
     if (outcome === "dead") assert.match(error, /is down$|has crashed or stopped|^ChildFailed/);
     for (const prefix of this.prefixes)

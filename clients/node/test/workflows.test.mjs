@@ -34,6 +34,38 @@ test("the winner of a race stays the winner", async (t) => {
   assert.deepEqual([await s.end(), s.effects, s.warnings], [["REFUND"], ["refund"], []]);
 });
 
+test("a signal whose wait was withdrawn is rejected, but not in a successor", async (t) => {
+  const s = new Scenario(t);
+  const handler = async (job) => {
+    if (job.json === "next") return s.run(`${await job.waitFor("paid")}`);
+    const loser = new AbortController();
+    await Promise.race([job.waitFor("paid", { signal: loser.signal }), job.sleep("timer", 0)]);
+    loser.abort();
+    await job.waitFor("end");
+    job.addSuccessor(s.tube, { json: "next", unique: "cart" });
+  };
+  await s.start(handler, {}, { unique: "cart" });
+  await s.awaits("signal:end");
+  assert.equal(await s.queue.sendSignal(s.id, "paid", { json: 1 }), false);
+  await s.queue.sendSignal(s.id, "end");
+  await s.queue.wait(s.id);
+  const next = await s.queue.peekUnique(s.tube, "cart");
+  assert.equal(await s.queue.sendSignal(next.id, "paid", { json: 2 }), true);
+  await until(() => s.count("2"));
+});
+
+test("a job that ends with an unread message reports it", async (t) => {
+  const s = new Scenario(t);
+  await s.start(async (job) => {
+    await job.waitFor("inbox", { repeats: true, timeoutMs: 0 });
+    await job.step("summary", () =>
+      s.queue.sendSignal(job.id, "inbox", { json: 1, repeats: true }),
+    );
+  });
+  await s.end();
+  assert.deepEqual(s.warnings, [`job ${s.id}: the job has ended with unread signals: inbox`]);
+});
+
 test("a signal wins a race while a step is running", async (t) => {
   const s = new Scenario(t);
   await s.start(async (job) => {

@@ -112,6 +112,16 @@ export class Journal implements Facts {
     return last && this.unreached.has(toId(last)) ? last.name : undefined;
   }
 
+  /** Return the names of the signals with a value that the handler has not received. */
+  listUnreadSignals(): string[] {
+    if (this.inherited.size) return []; // the handler of the dead job may have read them
+    const unread = this.checkpoints.stored.filter(
+      ({ kind, name, use, body }) =>
+        kind === "signal" && body.length && use > (this.readSignals.get(name) ?? 0),
+    );
+    return [...new Set(unread.map(({ name }) => name))];
+  }
+
   // -- events -------------------------------------------------------------------------------------
 
   /** Classify the checkpoints of earlier attempts. This precedes the first operation. */
@@ -163,8 +173,14 @@ export class Journal implements Facts {
   }
 
   withdraw(operation: Operation): void {
-    operation.isWithdrawn = true;
     this.#close(operation);
+  }
+
+  /** End the signal of a wait that has lost a race, as a timeout does, so that a send fails. */
+  closeSignal({ name }: Operation): void {
+    const key = { name, use: 1 };
+    if (this.checkpoints.find("signal", key)) return;
+    this.#unsaved.push({ type: "write", name: toName("signal", key), body: EMPTY });
   }
 
   workEnded(work: Work, operation: Operation | undefined): void {
@@ -254,7 +270,7 @@ export class Journal implements Facts {
     if (state === this.#cancel) {
       this.#hasRaisedCancel = true;
       const operations = [...this.operations].filter(({ isCleanup }) => !isCleanup);
-      for (const each of operations) this.withdraw(each);
+      for (const each of operations) this.withdraw(Object.assign(each, { isCancelled: true }));
       return { type: "return", operations, outcome: state.outcome };
     }
     this.#close(operation);

@@ -118,6 +118,10 @@ export class Runner implements Performer {
     return this.#journal.readSignals;
   }
 
+  get unreadSignals(): string[] {
+    return this.#journal.listUnreadSignals();
+  }
+
   async #load(): Promise<void> {
     const { checkpoints, needsCleanup, tube } = this.host.reservation;
     if (checkpoints) await this.#store.load();
@@ -194,7 +198,7 @@ export class Runner implements Performer {
       this.#fail(new DeadLetter(`${problem}; use timeoutMs or timeLimitMs, or race with sleep`));
       return;
     }
-    operation.isWithdrawn = true;
+    if (operation.kind === "signal") this.#journal.closeSignal(operation);
     if (this.#journal.isOpen(operation)) this.#journal.withdraw(operation);
     this.#settle([operation], { thrown: reason });
     this.#schedule();
