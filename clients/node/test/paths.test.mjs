@@ -26,6 +26,66 @@ test("concurrent steps fail for good in a cluster that cannot store their tries"
   }
 });
 
+/** Return a workflow that calls `check` with the number of its attempt before it ships. */
+function makeOrder(effects, check, { refund = () => {}, waits = false } = {}) {
+  let attempts = 0;
+  return async (job) => {
+    attempts++;
+    await job.step("charge", () => effects.push("charge"));
+    try {
+      check(attempts);
+      await job.step("ship", () => effects.push("ship"));
+    } catch (error) {
+      await job.cleanUp(() => job.step("refund", () => effects.push("refund") && refund()));
+      throw error;
+    }
+    if (waits) await job.sleep("survey", 500);
+  };
+}
+
+test("neither a retry nor a replay continues without a clean-up that has begun", async () => {
+  for (const refund of [() => {}, assert.fail]) {
+    const effects = [];
+    const cluster = new MemoryCluster(makeOrder(effects, (count) => assert(count > 1), { refund }));
+    await cluster.run([]);
+    cluster.outcome = "";
+    await cluster.run([]);
+    assert.deepEqual([cluster.outcome, effects], ["dead", ["charge", "refund"]]);
+    assert.match(cluster.error, /has begun the clean-up "refund"/);
+  }
+});
+
+test("a job does not succeed without a clean-up that has begun", async () => {
+  let attempts = 0;
+  const cluster = new MemoryCluster(async (job) => {
+    if (!attempts++) await job.cleanUp(() => job.step("refund", assert.fail));
+    else await job.sleep("pause", 0);
+  });
+  await cluster.run([]);
+  assert.match(cluster.error, /has begun the clean-up "refund"/);
+});
+
+test("an error before a stored step starts no clean-up", async () => {
+  const effects = [];
+  const order = makeOrder(effects, (count) => assert(count !== 2), { waits: true });
+  const cluster = new MemoryCluster(order);
+  await cluster.run([]);
+  assert.deepEqual([cluster.outcome, effects], ["done", ["charge", "ship"]]);
+});
+
+test("a clean-up and new steps wait for a slow branch", async () => {
+  const cluster = new MemoryCluster((job) => {
+    const use = async (name, loadMs, waitMs) => {
+      await new Promise((resume) => setTimeout(resume, cluster.checkpoints.size ? loadMs : 0));
+      if (waitMs) await job.sleep(name, waitMs);
+      await job.cleanUp(() => job.step(`free-${name}`, () => 1));
+    };
+    return Promise.all([use("slow", 2000, 0), use("fast", 0, 500)]);
+  });
+  await cluster.run([]);
+  assert.deepEqual([cluster.outcome, cluster.warnings], ["done", []]);
+});
+
 test("a cancellation that cuts off a slow branch causes no warning about names", async () => {
   let attempts = 0;
   const handler = async (job) => {

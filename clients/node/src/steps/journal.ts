@@ -8,7 +8,7 @@
  *    same results in the same order, and takes the same path.
  * 2. Return the result of a child, or a final failure, that has no checkpoint. It is stored only
  *    before the next new work, so a failure becomes final only if the handler goes on.
- * 3. Start new work.
+ * 3. Start new work, unless the handler has left the course of an earlier attempt (`#findDeviation`).
  * 4. Suspend the job, if nothing is running and something waits.
  *
  * A branch that awaits anything else is invisible. It has `quietMs` to make its next call, before
@@ -33,10 +33,12 @@ import {
 export const POLL_MS = 5000;
 /** How often an attempt waits for a checkpoint in vain, such as that of a removed step. */
 const MAX_OVERTAKINGS = 20;
+/** The time for which new work waits for a slow branch, before the attempt counts as deviating. */
+const DEVIATION_TIMEOUT_MS = 5000;
 const MAX_OTHER_WAITS = 20;
 const MAX_AWAITED_CHILDREN = 1000;
 /** The checkpoints that show that an earlier attempt has made a call. */
-const CALLED = new Set(["step", "start", "error", "failure", "deadline", "child"]);
+const CALLED = new Set(["step", "start", "error", "failure", "deadline", "child", "cleanup"]);
 const BUSY: State = { is: "busy" };
 
 export type Action =
@@ -44,6 +46,8 @@ export type Action =
   /** Do this work. Without operations, it stores what the handler has already seen. */
   | { type: "start"; tasks: [Work, Operation?][] }
   | { type: "suspend"; wakeup: Wakeup; delayMs: number }
+  /** End the attempt, because it has not reached this checkpoint. */
+  | { type: "deviate"; missed: Checkpoint }
   | { type: "wait"; until: number };
 
 export class Journal implements Facts {
@@ -120,6 +124,12 @@ export class Journal implements Facts {
         kind === "signal" && body.length && use > (this.readSignals.get(name) ?? 0),
     );
     return [...new Set(unread.map(({ name }) => name))];
+  }
+
+  /** Return a clean-up that an earlier attempt has begun, and this attempt has not reached. */
+  findSkippedCleanup(): Checkpoint | undefined {
+    if (this.#cancel) return undefined;
+    return this.unreached.values().find(({ kind }) => kind === "cleanup");
   }
 
   // -- events -------------------------------------------------------------------------------------
@@ -201,7 +211,10 @@ export class Journal implements Facts {
     const tasks = this.#listTasks(now);
     if (tasks.length) {
       const checks = tasks.filter(([work]) => work.type === "check");
-      return checks.length ? this.#start(checks) : (this.#save() ?? this.#start(tasks));
+      if (checks.length) return this.#start(checks);
+      const [missed, until] = [this.#findDeviation(tasks), this.#activeAt + DEVIATION_TIMEOUT_MS];
+      if (missed) return now < until ? { type: "wait", until } : { type: "deviate", missed };
+      return this.#save() ?? this.#start(tasks);
     }
     const waits = [...this.#in.parked].map((each) => this.#states.get(each) as Parked);
     const until = waits.reduce(
@@ -259,6 +272,16 @@ export class Journal implements Facts {
       if (following >= place) this.#overtakings++;
     }
     return false;
+  }
+
+  /**
+   * Return an unreached checkpoint that contradicts the tasks. An ordinary error is not stored, so
+   * an attempt could otherwise ship what an earlier one has refunded, or refund what it has shipped.
+   */
+  #findDeviation(tasks: [Work, Operation][]): Checkpoint | undefined {
+    const cleansUp = !this.#cancel && tasks.some(([, { isCleanup }]) => isCleanup);
+    const [unreached] = cleansUp ? this.unreached.values() : [];
+    return this.findSkippedCleanup() ?? unreached;
   }
 
   #waitQuietly(): Action {

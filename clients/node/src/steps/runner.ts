@@ -24,7 +24,7 @@ import {
 import { type Tracing, tracePut } from "../tracing.js";
 import { DeadLetter, kindOf } from "../verdicts.js";
 import type { Performer } from "./calls.js";
-import { NO_KEY, toId, toName } from "./checkpoints.js";
+import { type Checkpoint, NO_KEY, toId, toName } from "./checkpoints.js";
 import { type Action, Journal, POLL_MS } from "./journal.js";
 import { QUIET_MS, takeQuietMs, wakeForBranch } from "./late_branches.js";
 import { isWait, type Join, type Operation, type Spawn, type Work } from "./operations.js";
@@ -316,6 +316,7 @@ export class Runner implements Performer {
     }
     if (action.type === "return") this.#return(action.operations, action.outcome());
     else if (action.type === "start") for (const task of action.tasks) this.#start(...task);
+    else if (action.type === "deviate") this.#fail(toDeviation(action.missed));
     else this.#suspend(action.wakeup, action.delayMs);
     this.#schedule();
   }
@@ -353,12 +354,21 @@ export class Runner implements Performer {
       case "write":
         return await this.#store.save(work.name, work.body);
       case "run":
+        if (work.step.isCleanup) await this.#markCleanup(work.step);
         return await this.#steps.run(work.step);
       case "put":
+        if (work.spawn.isCleanup) await this.#markCleanup(work.spawn);
         return await this.#put(work.spawn);
       case "check":
         return await this.#check(work.join);
     }
+  }
+
+  /** Store that a clean-up has begun, so that no later attempt continues without it. */
+  async #markCleanup(operation: Operation): Promise<void> {
+    const isStored = this.#journal.checkpoints.find("cleanup", operation);
+    if (isStored || this.host.reservation.needsCleanup) return;
+    await this.#store.save(toName("cleanup", operation), protocol.EMPTY);
   }
 
   async #put(spawn: Spawn): Promise<void> {
@@ -458,6 +468,8 @@ export class Runner implements Performer {
     const skipped = this.#endsAsCancelled(own) && this.#journal.findSkippedStep();
     if (skipped) return { thrown: new DeadLetter(explainSkippedCleanup(skipped)) };
     if ("value" in own) {
+      const cleanup = this.#journal.findSkippedCleanup();
+      if (cleanup) return { thrown: toDeviation(cleanup) };
       const lost = this.#unfinished.find(
         ({ kind, isAwaited }) => !isAwaited && (kind === "step" || kind === "spawn"),
       );
@@ -484,6 +496,20 @@ export class Runner implements Performer {
       this.#isUnwinding = false;
     });
   }
+}
+
+/** Return the error for a missed checkpoint. Only that of a clean-up is final. */
+function toDeviation({ kind, name }: Checkpoint): Error {
+  if (kind === "cleanup") {
+    return new DeadLetter(
+      `an earlier attempt has begun the clean-up "${name}", but this attempt would continue ` +
+        "without it; cancel the job, or move new steps behind that clean-up and replay the job",
+    );
+  }
+  return new Error(
+    `the clean-up was not started, because the handler has not reached the stored "${name}"; ` +
+      "fix the code that throws before it, or restore that step",
+  );
 }
 
 function explainSkippedCleanup(step: string): string {
