@@ -158,7 +158,7 @@ test("a search applies each of its conditions", async (t) => {
   const queue = cluster.connect(t);
   const cases = [
     [{ delayMs: 1e6 }, { state: "delayed" }],
-    [{ headers: { a: "b" } }, { headers: { a: "" } }],
+    [{ headers: { a: "b" } }, { headers: { a: "b" } }],
     [{ group: "g" }, { group: "g" }],
   ];
   for (const [json, [options]] of cases.entries()) await queue.put("search", { json, ...options });
