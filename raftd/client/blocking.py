@@ -674,7 +674,8 @@ class Client(ThreadDriver):
         """Cancel a job. Raises NotFound.
 
         A job that is not reserved is removed at once. A reserved job is marked, and its worker is
-        notified. If the worker then deletes the job, it counts as done; otherwise it is removed."""
+        notified. If the worker then deletes the job, it counts as done; otherwise it is removed. A
+        job whose steps have begun first cleans up, even if it is dead."""
         operation = o.CancelJobs([arguments.whole_number("id", id)])
         self._call(job_calls.change(operation, "has ended or does not exist"))
 
@@ -909,7 +910,8 @@ class Client(ThreadDriver):
     def replay_jobs(self, jobs: Iterable[JobInfo], to: str = "") -> int:
         """Make dead letters and buried jobs from `find` or `peek` ready. Return their number.
 
-        Each job moves to the tube `to`, by default its source tube. Other jobs are skipped."""
+        Each job moves to the tube `to`, by default its source tube. Other jobs are skipped. Without
+        `to`, so are jobs whose failure a parent or a dead letter task has handled."""
         return self._count_changes(tube_calls.replay_jobs(jobs, to))
 
     def clear(self, tube: str, state: QueuedState) -> int:
@@ -960,7 +962,8 @@ class Client(ThreadDriver):
         """Create or replace a schedule, and return the new version. Pass None to remove it.
 
         `version` is the expected version of the current schedule, or 0 if it must not exist.
-        Raises Conflict on a version mismatch, or Refused if the schedule is invalid."""
+        Changing the tube of a schedule requires `version`. Raises Conflict on a version mismatch,
+        or Refused if the schedule is invalid."""
         return self._call(schedule_calls.set_schedule(name, schedule, version))
 
     def pause_schedule(self, name: str) -> None:

@@ -253,7 +253,9 @@ def process_jobs(
             selected,
             partial(_print_count, client, tube),
             partial(client.replay_jobs, to=to or ""),
-            "The destination tube is full, other jobs have their unique keys, or they are reserved",
+            "The destination tube is full, other jobs have their unique keys, they are reserved, "
+            "or their failures have been handled (to run such jobs anyway, name their tube with "
+            "--to)",
         )
     elif cancel or delete:
         change = client.cancel_many if cancel else client.delete_many

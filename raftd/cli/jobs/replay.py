@@ -25,5 +25,6 @@ def replay(id: int, to: str | None, cluster: ClusterClient) -> None:
     if not cluster.client.replay_jobs([job], to or ""):
         raise CommandRefused(
             f"job {id} was not replayed: the destination tube is full, another job has its unique "
-            "key, or the job has just changed"
+            "key, the job has just changed, or its failure has been handled (to run such a job "
+            "anyway, name its tube with --to)"
         )

@@ -224,9 +224,10 @@ def _group_row(group: GroupStats) -> list[str]:
 
 #: Reasons why a replay skips jobs, by action.
 _SKIP_REASONS = {
-    "move": "The destination tube is full, other jobs have their unique keys, or the jobs are "
-    "buried and require --to or --kick",
-    "kick": "Other jobs have their unique keys, or they are dead letters, which are already ready",
+    "move": "The destination tube is full, other jobs have their unique keys, the jobs are buried "
+    "and require --to or --kick, or their failures have been handled and they require --to",
+    "kick": "Other jobs have their unique keys, their failures have been handled, or they are dead "
+    "letters, which are already ready",
     "delete": "The jobs no longer exist or are reserved by a worker",
 }
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from raftd.client.calls.arguments import text, whole_number_or_none, with_seconds
 from raftd.client.calls.base import Call, Page, check
 from raftd.client.core.pending_requests import ignore
-from raftd.client.errors import NotFound, Refused, TubeFull, version_conflict
+from raftd.client.errors import Conflict, NotFound, Refused, TubeFull, version_conflict
 from raftd.client.results import ScheduleInfo
 from raftd.common.limits import MAX_SCHEDULES
 from raftd.protocol.schema import operations
@@ -33,7 +33,8 @@ def set_schedule(
     except ValueError as error:
         raise Refused(f"invalid schedule {name!r}: {error}") from None
     operation = operations.SetSchedule(name, plan and replace(plan, declared=declared), version)
-    return Call(operation, r.ScheduleSet, lambda reply: reply.version, partial(_reject, name))
+    reject = partial(_reject_taken_name if version is None else _reject, name)
+    return Call(operation, r.ScheduleSet, lambda reply: reply.version, reject)
 
 
 def pause(name: str, is_paused: bool) -> Call[None]:
@@ -44,6 +45,16 @@ def pause(name: str, is_paused: bool) -> Call[None]:
 def run(name: str) -> Call[int]:
     operation = operations.RunSchedule(text("name", name))
     return Call(operation, r.InsertedMany, lambda reply: reply.first, partial(_reject, name))
+
+
+def _reject_taken_name(name: str, reply: object) -> None:
+    match reply:
+        case r.ScheduleRefused(reason="conflict", version=version):
+            raise Conflict(
+                f"schedule {name!r} exists for another tube: choose another name, or pass version "
+                f"{version} to replace that schedule"
+            )
+    _reject(name, reply)
 
 
 def _reject(name: str, reply: object) -> None:

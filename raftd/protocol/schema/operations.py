@@ -48,8 +48,9 @@ class Unique(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     (0: never).
 
     With `replaces`, the new job takes the id and the place of the job that has the key. If that job
-    is reserved, the new job takes only the key, and waits until that job has ended. The delay ends
-    at most `max_delay_ms` (0: no limit) after the first of the replaced jobs was put.
+    is reserved or must clean up, the new job takes only the key, and waits until that job has
+    ended. The delay ends at most `max_delay_ms` (0: no limit) after the first of the replaced jobs
+    was put. A cancelled job is replaced even without `replaces`.
 
     With `is_lasting`, the job keeps the key while it is dead, and for the tube's `retain_ms` after
     its end. The put is rejected if the tube's policy does not set that time.
@@ -118,7 +119,8 @@ class Put(_Operation, frozen=True, tag=1):
 
     With `may_overfill`, a follow-up also has an allowance beyond the size limits of its tubes.
 
-    With `is_retry`, the jobs repeat a failed task, and expire like jobs that have failed.
+    With `is_retry`, the jobs repeat a failed task, and expire like jobs that have failed. They take
+    the place of `running_job` in their group.
 
     Links are stored under `link_keys` if the job is buried, dies or is removed unfinished. They are
     ignored if the user may not put into their tube.
@@ -567,7 +569,7 @@ class Replay(_Operation, frozen=True, tag=18):
 
     The step processes the next selected jobs with ids greater than `after`. It moves them to the
     tube `to` (by default, their source tubes), kicks buried jobs, or deletes them. With
-    `ids`, it considers only these jobs.
+    `ids`, it considers only these jobs. Without `to`, it skips jobs whose failure has been handled.
     """
 
     since = 4
@@ -645,7 +647,8 @@ class Plan(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknow
 class SetSchedule(_Operation, frozen=True, tag=19):
     """Create or replace a schedule, or remove it if `plan` is None.
 
-    Fails unless the current version is `version` (0: must not exist; None: any).
+    Fails unless the current version is `version` (0: must not exist; None: any). All tubes share
+    the names, so a plan for another tube also fails if `version` is None.
     """
 
     since = 4

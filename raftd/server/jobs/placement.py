@@ -35,7 +35,7 @@ from raftd.server.jobs.policies import records, unique_keys
 from raftd.server.jobs.state import Queue
 from raftd.server.jobs.tracking import attempts, history, lineages
 from raftd.server.jobs.tracking.departures import Departure, DoneEnding, Ending
-from raftd.server.jobs.workflows import groups, parents_and_replacements, turns
+from raftd.server.jobs.workflows import groups, handled_failures, parents_and_replacements, turns
 
 #: Minimum time to run, as in beanstalkd.
 _MIN_TTR_MS = 1_000
@@ -223,9 +223,9 @@ def remove_if_cancelled(
     if job.id not in queue.tracking.cancelled:
         return False
     report_event(queue, job, event, session)
-    if _must_clean_up(queue, job):
+    if queue.rules.cleans_up and queue.has_begun_steps(job):
         queue.tracking.cancelled.remove(job.id)
-        _begin_cleanup(queue, job)
+        begin_cleanup(queue, job)
         return True
     discard(queue, job, Departure.CANCELLED)
     reservations.reservation_ended(queue, job.tube)
@@ -243,16 +243,20 @@ def cancel(queue: Queue, job: Job) -> None:
     """Remove a job. If it is reserved, mark it instead, and notify its worker.
 
     A marked job is removed when its reservation ends, and counts as done only if it is deleted. A
-    job whose steps have begun is not removed, but cleans up.
+    job whose steps have begun is not removed, but cleans up, unless its cleanup has already failed.
     """
-    cleans_up = job.state is not JobState.BURIED and _must_clean_up(queue, job)
+    cleans_up = _cleans_up_if_cancelled(queue, job)
     if cleans_up and job.id in queue.workflows.cleanups:
         return
     queue.workflows.cleanups.discard(job.id)  # of a dead job, whose new children are cancelled too
     if job.state is not JobState.RESERVED:
         reservations.dequeue(queue, [job])
         if cleans_up:
-            _begin_cleanup(queue, job)
+            tube = job.tube
+            if origin := queue.policy_record(job).origin:
+                revive(queue, job, origin)
+            begin_cleanup(queue, job)
+            queue.drop_if_unused(tube)
             return
         discard(queue, job, Departure.CANCELLED)
         reservations.queued_job_removed(queue, job.tube)
@@ -264,13 +268,34 @@ def cancel(queue: Queue, job: Job) -> None:
             unique_keys.free_unique_key(queue, job)
 
 
-def _must_clean_up(queue: Queue, job: Job) -> bool:
-    has_begun = queue.rules.cleans_up and queue.workflows.journals.has_begun(job.id)
-    return has_begun and not queue.policy_record(job).dead_reason
+def _cleans_up_if_cancelled(queue: Queue, job: Job) -> bool:
+    if not (queue.rules.cleans_up and queue.workflows.journals.has_begun(job.id)):
+        return False
+    if job.state is not JobState.BURIED and not queue.policy_record(job).dead_reason:
+        return True
+    return (
+        queue.rules.cleans_up_stopped_jobs
+        and job.id not in queue.workflows.cleanups
+        # A dead letter task that has started takes the place of the cleanup.
+        and job.state is not JobState.RESERVED
+        and not handled_failures.has_handler_begun(queue, job)
+    )
 
 
-def _begin_cleanup(queue: Queue, job: Job) -> None:
-    """Queue a dequeued job for its cleanup, with new attempts and a new time to live.
+def cleans_up_if_replaced(queue: Queue, job: Job) -> bool:
+    return queue.rules.cleans_up_replaced_jobs and queue.has_begun_steps(job)
+
+
+def revive(queue: Queue, job: Job, name: str) -> None:
+    """Make a dequeued job that was dead or buried a live job of the tube `name`."""
+    if name != job.tube.name:
+        records.move_job(queue, job, queue.tube(name))
+    records.clear_dead_state(queue, job)
+    groups.job_replayed(queue, job)
+
+
+def begin_cleanup(queue: Queue, job: Job) -> None:
+    """Queue a dequeued job for its cleanup, with new attempts.
 
     It waits while a timer cancels its children, which therefore excludes those of the cleanup.
     """
@@ -279,14 +304,12 @@ def _begin_cleanup(queue: Queue, job: Job) -> None:
     workflows.cleanups[job.id] = has_children = parent is not None and parent.pending > 0
     workflows.journals[job.id].token = 0  # it is no longer suspended
     unique_keys.free_unique_key(queue, job)
-    records.cancel_expiry(queue, job)
     if records.failed_attempts(queue, job):
         queue.edit_policy_record(job).ignored_attempts = job.started_attempts
     if has_children:
         parents_and_replacements.set_timer(queue, job.id, queue.now_ms)
         make_delayed(queue, job, WAITING_MS, JobEventKind.CLEANUP, None)
     else:
-        records.start_ttl(queue, job)
         make_ready(queue, job, JobEventKind.CLEANUP, None)
 
 
@@ -349,7 +372,7 @@ def insert(
 
 def _has_options(tube: Tube, put: Put | None) -> bool:
     """Return whether `place` does more for a new job than to make it ready."""
-    if tube.policy is not None and tube.policy.ttl_ms:
+    if tube.policy is not None and (tube.policy.ttl_ms or tube.policy.is_ordered):
         return True
     return put is not None and any(
         (put.ttl_ms, put.unique, put.group, put.parent, put.open_ms, put.is_buried)
@@ -397,6 +420,9 @@ def place(
     add(queue, job)
     if queue.policies.histories:
         history.job_put(queue, job, put.unique.key if put and put.unique else "")
+    delay_ms, policy = job.activity.delay_ms, job.tube.policy
+    if (put is not None and put.group) or (policy is not None and policy.is_ordered):
+        groups.job_put(queue, job, put)
     if put is not None:
         for table, row in rows:
             table[job.id] = row
@@ -405,7 +431,6 @@ def place(
             groups.job_put_buried(queue, job)
             make_buried(queue, job, event, session)
             return
-    delay_ms, policy = job.activity.delay_ms, job.tube.policy
     if is_waiting:
         make_delayed(queue, job, WAITING_MS + delay_ms, event, session)
         return
@@ -425,8 +450,6 @@ def _apply_options(queue: Queue, job: Job, put: Put) -> None:
         records.set_ttl(queue, job, put.ttl_ms)
     if put.unique is not None:
         unique_keys.set_unique_key(queue, job, put.unique)
-    if put.group:
-        groups.join(queue, job, put.group)
     if put.parent:
         parents_and_replacements.add_child(queue, job, put.parent)
         if ancestors := lineages.find_ancestors(queue, put):

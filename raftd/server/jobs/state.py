@@ -378,6 +378,10 @@ class Queue(metaclass=Slotted):
         record = self.policies.policy_records.get(job.id)
         return job.failures if record is None else job.failures - record.ignored_attempts
 
+    def has_begun_steps(self, job: Job) -> bool:
+        """Return whether a job that is not dead has stored a step or begun a wait."""
+        return self.workflows.journals.has_begun(job.id) and not self.policy_record(job).dead_reason
+
     def needs_cleanup(self, job: Job) -> bool:
         """Return whether a job runs only to clean up. The task of a dead letter runs as usual."""
         return job.id in self.workflows.cleanups and not self.policy_record(job).dead_reason

@@ -7,6 +7,7 @@ from raftd.lab.sim.checks.final.draining import check_drains
 from raftd.lab.sim.checks.final.keys import check_keys
 from raftd.lab.sim.checks.final.pipelines import check_pipelines
 from raftd.lab.sim.checks.final.turns import check_turns
+from raftd.lab.sim.checks.final.workflows import check_workflows
 from raftd.lab.sim.checks.records import Violation
 from raftd.protocol.schema.levels import FEATURE_LEVEL, MIN_LEVEL
 from tests.packages.server.jobs.harness import Queue
@@ -77,6 +78,22 @@ def test_mutant_of_keys_violates_its_invariant(name, invariant):
     check_keys(Queue().machine)
     with mutants.applied(name), pytest.raises(Violation, match=invariant):
         check_keys(Queue().machine)
+
+
+@pytest.mark.parametrize(
+    ("name", "invariant", "seed"),
+    [
+        ("cancelled job absorbs a unique put", "I30", 1),
+        ("dead workflow is cancelled without a cleanup", "I85", 1),
+        ("workflow expires between its steps", "I85", 2),
+        ("replaced workflow is removed", "I85", 2),
+        ("handled failure is replayed", "I89", 2),
+    ],
+)
+def test_mutant_of_workflows_violates_its_invariant(name, invariant, seed):
+    check_workflows(Queue().machine, seed)
+    with mutants.applied(name), pytest.raises(Violation, match=invariant):
+        check_workflows(Queue().machine, seed)
 
 
 @pytest.mark.parametrize("seed", range(4))

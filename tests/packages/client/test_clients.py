@@ -388,6 +388,16 @@ def test_all_jobs_in_one_state_are_deleted(queue, tube, state):
         queue.clear(tube, "reserved")
 
 
+def test_schedule_moves_to_another_tube_only_with_its_version(queue, tube):
+    version = queue.set_schedule(tube, {"tube": tube, "every_s": 3_600})
+    moved = {"tube": f"{tube}.other", "every_s": 3_600}
+    with pytest.raises(Conflict, match=f"exists for another tube: .* pass version {version} "):
+        queue.set_schedule(tube, moved)
+    queue.set_schedule(tube, moved, version)
+    assert queue.schedule(tube).schedule.tube == moved["tube"]
+    queue.set_schedule(tube, None)
+
+
 @pytest.mark.extended
 def test_schedule(queue, tube):
     version = queue.set_schedule(

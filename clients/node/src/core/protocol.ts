@@ -103,7 +103,11 @@ export function toError([tag, ...fields]: Fields): errors.RaftdError | undefined
           : "the cluster has reached its limit on policies",
       );
     case 36:
-      return new errors.Refused("the cluster has reached its limit on schedules");
+      return new errors.Refused(
+        fields[0] === "conflict"
+          ? "the schedule exists for another tube: choose another name, or remove that schedule"
+          : "the cluster has reached its limit on schedules",
+      );
     case 38:
       return new errors.NotAuthorized("not authorized; see `raftd user whoami`");
     case 39:

@@ -24,7 +24,7 @@ The invariants are checked in these modules, and in those that they call:
 - `final/turns.py`: I53, I64
 - `final/rates.py`: I79, I80
 - `final/declarations.py`: I81
-- `final/workflows.py`: I85, I86
+- `final/workflows.py`: I85, I86, I89
 - `waits.py`: I46
 - `workers/checkpoints.py`: I73, I74
 - `workers/stop_time.py`: I77

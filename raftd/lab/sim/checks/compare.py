@@ -80,6 +80,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             "checkpoints, awaits, suspended": _describe_journal(machine, job),
             "race": (race := workflows.races.get(job.id)) and [*race.others, {*race.child_ids}],
             "cleanup": {None: "", True: "children", False: "due"}[workflows.cleanups.get(job.id)],
+            "handled": job.id in workflows.handled,
             "place": list(workflows.favored.get(job.id) or ()),
         }
         for job in machine.jobs.values()
@@ -305,6 +306,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             *workflows.journals,
             *workflows.races,
             *workflows.cleanups,
+            *workflows.handled,
             *workflows.favored,
             *workflows.replacements,
         }
@@ -413,6 +415,7 @@ def describe_model(model: Model) -> list[Description]:
             ],
             "race": race if any(race := [*job["other awaits"], job["awaited children"]]) else None,
             "cleanup": job["cleanup"],
+            "handled": job["handled"],
             "place": list(job["place"] or ()),
         }
         for id, job in model.jobs.items()

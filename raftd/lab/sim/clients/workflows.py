@@ -12,6 +12,7 @@ from raftd.protocol.schema.checkpoint_names import (
     CANCEL,
     CHILD,
     ERROR,
+    FAILURE,
     MAILBOX,
     RESULT,
     SIGNAL,
@@ -70,6 +71,7 @@ def choose_operation(
         return choose_record(random, body)
     claim, may_overfill = random.choice(((None, True), (True, True), (True, False), (False, True)))
     running_job = reserved[-1][0] if claim and reserved else 0
+    put = replace(put, is_retry=bool(running_job) and may_overfill)
     return replace(put, is_follow_up=claim, may_overfill=may_overfill, running_job=running_job)
 
 
@@ -166,6 +168,8 @@ def vary_checkpoint_operation(
         return random.choice((o.CancelJobs, o.KickJobs))([random.choice(ids or [0])])
     if isinstance(operation, o.Checkpoint) and operation.is_imported:
         return replace(operation, name=random.choice((operation.name, CANCEL)))
+    if isinstance(operation, o.Checkpoint) and operation.child is None and random.random() < 0.3:
+        return replace(operation, name=FAILURE + random.choice("aabé"))
     if not isinstance(operation, o.Release) or operation.until is None:
         return operation
     others = random.choice(((), (SIGNAL + "b",), (ERROR + "a", SIGNAL + "é")))

@@ -6,7 +6,7 @@ of a result record that was pinned below level 10 is None.
 
 from typing import Any
 
-from raftd.lab.sim.model import budgets, history, policies, tracking
+from raftd.lab.sim.model import budgets, groups, history, policies, tracking
 from raftd.lab.sim.model.auth import users as access
 from raftd.lab.sim.model.auth.users import OVER_QUOTA, Key, Refusal
 from raftd.lab.sim.model.policies import OUT_OF_MEMORY, TUBE_FULL
@@ -67,8 +67,9 @@ class RequestCost:
                 self.other, self.memory = self.other + len(tube), self.memory + 900
             jobs, size = self.growth.get(tube, (0, 0))
             self.growth[tube] = jobs + len(put.jobs), size + sum(len(new[3]) for new in put.jobs)
-            if put.group and put.group not in model.groups.get(tube, {}).get("by name", ()):
-                self.memory += 2_000 + text_bytes(put.group)
+            group = groups.find_name(model, tube, put.group)
+            if group and group not in model.groups.get(tube, {}).get("by name", ()):
+                self.memory += 2_000 + text_bytes(group)
             self.other += sum(map(len, put.traits))
             self.memory += sum(map(traits_bytes, put.traits))
             for *_, body in put.jobs:
@@ -79,7 +80,7 @@ class RequestCost:
                 self.other += text_bytes(put.group) + link_key_text_bytes(put.link_keys)
                 self.memory += 350 + body_bytes(body) + link_keys_bytes(put.link_keys)
                 self.memory += details_bytes(put.headers, put.time_limit_ms)
-                options = (put.jobs[0][1], put.ttl_ms, unique, put.group, put.parent, put.open_ms)
+                options = (put.jobs[0][1], put.ttl_ms, unique, group, put.parent, put.open_ms)
                 sizes = (340, 450, 460 + unique, 250, 119, 660)
                 self.memory += sum(size for size, on in zip(sizes, options, strict=True) if on)
                 self.memory += 100 * put.is_buried
@@ -291,21 +292,21 @@ def _measure(model: Model) -> int:
         other += 120 * (job["state"] == "reserved" and job["lacks room"])
         other += 110 * bool(job["former parent"]) + 110 * bool(job["own expiry"])
         other += 220 * bool(job["dead until"])
-        other += 120 * bool(job["cleanup"]) + 250 * bool(job["place"])
+        other += 120 * (bool(job["cleanup"]) + job["handled"]) + 250 * bool(job["place"])
         if count := len(job["other awaits"]) + len(job["awaited children"]):
             other += 300 + 90 * count + sum(map(text_bytes, job["other awaits"]))
         other += count_failure_bytes(job) if is_old else 0
     tubes = len(model.tubes())
-    groups = [name for table in model.groups.values() for name in table["by name"]]
+    group_names = [name for table in model.groups.values() for name in table["by name"]]
     record_tubes = len({job["tube"] for job in find_records(model)})
     stored -= 900 * record_tubes * (not is_old)
-    stored += 900 * tubes + 350 * len(model.policies) + 1_000 * min(tubes, len(groups))
+    stored += 900 * tubes + 350 * len(model.policies) + 1_000 * min(tubes, len(group_names))
     stored += 2_200 * sum(bool(policy["declaration"]) for policy in model.policies.values())
-    other += 50 * min(tubes, len(groups))
+    other += 50 * min(tubes, len(group_names))
     retries = sum(job["retry since"] > 0 for job in model.in_state("ready"))
-    other += 120 * (tubes - record_tubes + len(groups)) * (model.level >= _TURNS_LEVEL)
+    other += 120 * (tubes - record_tubes + len(group_names)) * (model.level >= _TURNS_LEVEL)
     other += 160 * retries + 600 * min(tubes, retries)
-    stored += sum(950 + text_bytes(name) for name in groups)
+    stored += sum(950 + text_bytes(name) for name in group_names)
     stored += sum(610 + 9 * len(parent["children"]) for parent in model.parents.values())
     stored += sum(530 + len(row[4]) for row in model.finished.values() if row[6] and is_old)
     stored += sum(lasting_key_bytes(row["tube"], row["key"]) for row in model.lasting.values())

@@ -10,6 +10,7 @@ from typing import Any
 from raftd.lab.sim.model import tracking
 
 TURNS_LEVEL = _KICKS_LEVEL = 11
+_DEFAULT_GROUP_LEVEL = _RETRY_PLACE_LEVEL = 13
 _MAX_RETRY_HEADS = 8
 #: The fields of a job that name a tube in which its group exists.
 _TUBES = ("tube", "holds")
@@ -171,6 +172,22 @@ def _find_turns(model: Model, job: Job) -> Any:
 
 
 # -- job events ---------------------------------------------------------------------------------
+
+
+def find_name(model: Model, tube: str, name: str) -> str:
+    """Return the group of a job that is put with the group `name`, which can be empty."""
+    has_default = (
+        model.policies.get(tube, {}).get("ordered") and model.level >= _DEFAULT_GROUP_LEVEL
+    )
+    return name or ("default" if has_default else "")
+
+
+def take_place(model: Model, job: Job, id: int) -> None:
+    """Give a framework's retry the position of the job `id`, if that is in the same group."""
+    failed = model.jobs.get(id, job)
+    is_member = (failed["tube"], failed["group"]) == (job["tube"], job["group"])
+    if is_member and model.level >= _RETRY_PLACE_LEVEL:
+        job["position"] = failed["position"]
 
 
 def join(model: Model, job: Job) -> None:

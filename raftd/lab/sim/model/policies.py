@@ -304,13 +304,15 @@ def _dead_letter_has_room(model: Model, tube: str, jobs: list[Job]) -> bool:
 
 
 def _find_ttl(model: Model, job: Job) -> int:
+    if tracking.must_clean_up(model, job):
+        return 0
     return min(filter(None, (job["ttl"], policy_field(model, job, "ttl"))), default=0)
 
 
 def start_ttl(model: Model, job: Job, expires_ms: int = 0) -> None:
     if ttl := _find_ttl(model, job):
         job |= {"expires": expires_ms or model.now_ms + ttl, "has record": True}
-    if job["ttl"] and model.level >= _RETRY_EXPIRY_LEVEL:
+    if ttl and job["ttl"] and model.level >= _RETRY_EXPIRY_LEVEL:
         own_ms = expires_ms or model.now_ms + job["ttl"]
         if job["own expiry"] or own_ms != job["created"] + job["ttl"]:
             job["own expiry"] = own_ms
@@ -335,7 +337,7 @@ def update_ttl_after_failure(model: Model, job: Job) -> None:
     elif model.level >= _RETRY_EXPIRY_LEVEL and job["expires"] and _is_exempt_as_retry(model, job):
         own_ms = job["ttl"] and (job["own expiry"] or job["created"] + job["ttl"])
         if not own_ms or own_ms > max(job["expires"], model.now_ms):
-            job |= {"expires": own_ms, "expired": False}
+            job |= {"expires": own_ms if _find_ttl(model, job) else 0, "expired": False}
 
 
 def is_overdue(model: Model, job: Job) -> bool:
@@ -481,6 +483,8 @@ def requeue(model: Model, job: Job, delay_ms: int) -> None:
         timed_out(model, job)
     if job["expired"] and _find_ttl(model, job):
         _expire(model, job)
+    elif dependencies.is_superseded(model, job) and tracking.must_clean_up(model, job):
+        model.begin_cleanup(job)
     elif dependencies.is_superseded(model, job):
         model.remove(job, "superseded")
         if job["tube"] in model.policies:
@@ -619,7 +623,7 @@ def replay(
         selection[5],
         [id for id in sorted(set(ids) or model.jobs) if id > after][:_MAX_SCANNED],
         lambda job: _is_selected(model, selection, job),
-        lambda job: _replay_job(model, key, action, to or job["origin"], job),
+        lambda job: _replay_job(model, key, action, to, job),
     )
     if action == "delete":
         tracking.count_removal(model, selection[0], reply[1])
@@ -668,14 +672,21 @@ def _process_page(
     return [REPLAYED, done, skipped, last, is_last]
 
 
-def _replay_job(model: Model, key: tuple[int, int], action: str, target: str, job: Job) -> bool:
+def return_to(model: Model, job: Job, tube: str) -> None:
+    if tube != job["tube"]:
+        _move(model, job, tube)
+    _revive(model, job)
+    groups.job_replayed(model, job)
+
+
+def _replay_job(model: Model, key: tuple[int, int], action: str, to: str, job: Job) -> bool:
     if action == "delete":
         model.run_line_command(_DELETE, key, job["id"], 0)
         return True
-    target = job["tube"] if action == "kick" else target
+    target = job["tube"] if action == "kick" else to or job["origin"]
     if model.level >= _UNIQUE_LEVEL and _is_key_taken(model, job, target):
         return False
-    if is_outdated(model, job, target):
+    if is_outdated(model, job, target) or (not to and tracking.is_handled(model, job, target)):
         return False
     if target == job["tube"]:
         if job["state"] == "ready":
@@ -691,8 +702,6 @@ def _replay_job(model: Model, key: tuple[int, int], action: str, target: str, jo
         if job["id"] not in model.jobs or job["tube"] != tube or job["state"] == "reserved":
             return False
         job["state"] = "dequeued"
-        _move(model, job, target)
-        _revive(model, job)
-        groups.job_replayed(model, job)
+        return_to(model, job, target)
         model.enqueue(job, 0)
     return True

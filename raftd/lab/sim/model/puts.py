@@ -22,6 +22,7 @@ from raftd.lab.sim.model.policies import TUBE_FULL
 _OUT_OF_MEMORY, _INSERTED_MANY, _KEY_REUSED, _UNCHANGED_JOBS = 16, 18, 19, 26
 _RECORD_STORED, _NOT_RETAINED = 75, 100
 _DELETE = 7
+_CANCELLED_KEY_LEVEL = 13
 
 Model = Any  # avoids a circular import
 Job = dict[str, Any]
@@ -63,6 +64,9 @@ class PutFields(NamedTuple):
 
     def with_link_keys(self, link_keys: Any) -> PutFields:
         return self._replace(link_keys=link_keys)
+
+    def with_default_group(self, model: Model) -> PutFields:
+        return self._replace(group=groups.find_name(model, self.tube, self.group))
 
 
 def put_many(model: Model, key: Key, put: PutFields, only_topic: bool = False) -> list[Any]:
@@ -127,10 +131,12 @@ def _put_new(model: Model, key: Key, put: PutFields) -> list[Any]:
         return _put_record(model, key, put, cost, not is_pinned, set_name)
     if put.unique and any(put.unique[3:5]):
         return _put_replacing(model, key, put, old, cost)
-    if old is not None:
+    if old is not None and (not old["cancelled"] or model.level < _CANCELLED_KEY_LEVEL):
         return _put_duplicate(model, key, put, old, cost)
     if put.unique and any(put.unique[5:]) and not history.find_key_retention(model, put.tube):
         return [_NOT_RETAINED, put.tube]
+    if old is not None:
+        return _put_replacing(model, key, put, old, cost)
     if refusal := admit_put(model, key, cost, put.is_follow_up, put.running_job):
         return refusal
     first = model.last_id + 1
@@ -297,8 +303,10 @@ def admit_results(model: Model, key: Key, jobs: list[Any], result: bytes = b"") 
 def _put_replacing(
     model: Model, key: Key, put: PutFields, old: Job | None, cost: RequestCost
 ) -> list[Any]:
-    (pri, delay_ms, ttr_ms, body), max_delay_ms = put.jobs[0], put.unique[4]
+    (pri, delay_ms, ttr_ms, body), max_delay_ms = put.jobs[0], sum(put.unique[4:5])
     queued = old if old is not None and old["state"] != "reserved" else None
+    if must_clean_up := queued is not None and tracking.must_clean_up(model, queued):
+        queued = None
     if max_delay_ms:
         until_ms = (queued["created"] if queued else model.now_ms) + max_delay_ms
         delay_ms = max(0, min(delay_ms, until_ms - model.now_ms))
@@ -312,7 +320,7 @@ def _put_replacing(
         cost.growth = {}
         if refusal := admit_put(model, key, cost, put.is_follow_up, put.running_job):
             return refusal
-        place = {}
+        put, place = put.with_default_group(model), {}
         if queued["group"] == put.group and model.level >= tracking.DEPARTURES_LEVEL:
             queued["group"] = ""  # the group remains for the new job, and keeps its turn
             if not delay_ms and not put.is_buried:
@@ -324,11 +332,15 @@ def _put_replacing(
         return [_INSERTED_MANY, job["id"], 1, True]
     if refusal := admit_put(model, key, cost, put.is_follow_up, put.running_job):
         return refusal
+    if must_clean_up:
+        old = policies.find_unique_job(model, put.tube, put.unique[0])
     if old is not None:
         policies.free_unique_key(old)
         old["replacement"] = model.last_id + 1
     id = model.insert(put, pri, delay_ms, ttr_ms, body, is_waiting=old is not None)
     capacity.record_depths(model, cost, id)
+    if must_clean_up and old is not None:
+        tracking.cancel(model, old)
     return [_INSERTED_MANY, id, 1, False]
 
 

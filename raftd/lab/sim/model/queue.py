@@ -886,7 +886,10 @@ class Model:
         self.last_id += 1
         self.total += 1
         self.puts[put.tube] = self.puts.get(put.tube, 0) + 1
+        put = put.with_default_group(self)
         job = self.new_job(self.last_id, put, pri, ttr_ms, body)
+        if put.is_retry and not (put.unique or put.open_ms or put.is_buried):
+            groups.take_place(self, job, put.running_job)
         job["checkpoints"] |= inherited or {}
         self.place(job, put, delay_ms, is_waiting)
         return self.last_id
@@ -1207,14 +1210,14 @@ class Model:
     def begin_cleanup(self, job: dict[str, Any]) -> None:
         has_children = bool(dependencies.find_pending(self, job["id"]))
         job |= {"state": "dequeued", "cancelled": False, "suspended": False}
-        job |= {"cleanup": "children" if has_children else "due", "expires": 0, "expired": False}
+        job["cleanup"] = "children" if has_children else "due"
+        if job["dead_reason"]:
+            policies.return_to(self, job, job["origin"])
         policies.free_unique_key(job)
         if attempts := policies.attempts(job):
             job |= {"ignored_attempts": job["ignored_attempts"] + attempts, "has record": True}
         if has_children:
             self.parents[job["id"]]["due"] = self.now_ms
-        else:
-            self.start_ttl(job)
         self.enqueue(job, has_children * dependencies.WAITING_MS)
 
     def job_stopped(self, job: dict[str, Any]) -> None:

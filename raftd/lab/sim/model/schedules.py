@@ -21,6 +21,8 @@ _CORRECTIONS_LEVEL = 7
 _UPDATE_LEVEL = 10
 #: Feature level from which an interval continues after a pause.
 _INTERVALS_LEVEL = 11
+#: Feature level from which a change of the tube needs the version.
+_NAMES_LEVEL = 13
 #: The fields of a plan: cron, zone, every_ms and at_ms.
 _TIMES, _EVERY, _AT = slice(2, 6), 4, 5
 
@@ -40,6 +42,9 @@ def apply_operation(model: Model, key: tuple[int, int], operation: list[Any]) ->
             for known in _find_known(model, name, caller):
                 if _is_same(plan, known["plan"]):
                     return [SCHEDULE_SET, known["version"]]
+        is_moved = plan and schedule and plan[0] != schedule["plan"][0]
+        if is_moved and version is None and model.level >= _NAMES_LEVEL:
+            return [SCHEDULE_REFUSED, "conflict", current_version]
         if plan is not None and (refusal := _admit_plan(model, key, plan, schedule)):
             return refusal
         if version is not None and version != current_version:

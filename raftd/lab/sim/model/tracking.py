@@ -22,7 +22,7 @@ OUTCOMES = {
 }
 NAMES_LEVEL = 11
 _AUDIT_LEVEL = 12
-CLEANUP_LEVEL = _LINEAGE_LEVEL = 13
+CLEANUP_LEVEL = _LINEAGE_LEVEL = _HANDLED_LEVEL = 13
 _MAX_FAILURES = 5
 _MAX_FAILURE_LENGTH = 200
 _MAX_TRACEBACK = 4_096
@@ -38,6 +38,7 @@ def new_job(headers: Any = (), time_limit_ms: int = 0) -> Job:
         "ancestors": [],
         "cancelled": False,
         "cleanup": "",  # "children" while those are being cancelled, and then "due"
+        "handled": False,  # by its parent
         "traceback": "",
         "failures": [],
         # The current attempt: its start, the time at which it fails (or 0), and its progress.
@@ -175,30 +176,61 @@ def needs_cleanup(job: Job) -> bool:
     return bool(job["cleanup"]) and not job["dead_reason"]
 
 
-def _must_clean_up(model: Model, job: Job) -> bool:
-    return _has_begun(model, job) and not job["dead_reason"] and job["state"] != "buried"
+def must_clean_up(model: Model, job: Job) -> bool:
+    return _has_begun(model, job) and not job["dead_reason"]
+
+
+def _has_handler_begun(job: Job) -> bool:
+    """Return whether a dead letter has a checkpoint of the task of its dead letter tube."""
+    kinds: list[str] = []
+    for name, (time_ms, _, body) in job["checkpoints"].items():
+        kind = name.partition(":")[0].partition("#")[0]
+        if (kind, body) == ("death", job["origin"].encode()):
+            kinds.clear()
+        elif time_ms >= job["died"]:
+            kinds.append(kind)
+    is_dead_letter = job["origin"] not in ("", job["tube"])
+    return is_dead_letter and bool(set(kinds) - {"signal", "mailbox", "death"})
+
+
+def failure_stored(model: Model, job: Job, name: str) -> None:
+    body = job["checkpoints"].get(name.replace("failure", "child", 1), [0, 0, b""])[2]
+    for child in model.jobs.values():
+        is_child = job["id"] in (child["parent"], child["former parent"])
+        if is_child and body == b"%d" % child["id"] and model.level >= _HANDLED_LEVEL:
+            child["handled"] = True
+
+
+def is_handled(model: Model, job: Job, target: str) -> bool:
+    returns = target == (job["origin"] or job["tube"]) and model.level >= _HANDLED_LEVEL
+    return returns and (job["handled"] or _has_handler_begun(job))
 
 
 def cancel(model: Model, job: Job) -> None:
-    if job["cleanup"] and _must_clean_up(model, job):
+    is_stopped = job["dead_reason"] or job["state"] == "buried"
+    if job["cleanup"] and not is_stopped:
         return
-    job["cleanup"] = ""
+    has_failed, job["cleanup"] = job["cleanup"], ""
     was_cancelled, job["cancelled"] = job["cancelled"], True
     if job["state"] != "reserved":
-        remove_if_cancelled(model, job, dispatches=model.level < DEPARTURES_LEVEL)
+        if _has_begun(model, job) and not has_failed and not _has_handler_begun(job):
+            model.begin_cleanup(job)
+            model.drop_unused_tubes()
+        else:
+            end_as_cancelled(model, job, dispatches=model.level < DEPARTURES_LEVEL)
     elif not was_cancelled:
         notify_worker(model, job, "cancelled")
-        if _must_clean_up(model, job):
+        if must_clean_up(model, job):
             job |= {"unique": "", "unique_until": 0, "until_reserved": False}
 
 
-def remove_if_cancelled(model: Model, job: Job, dispatches: bool = True) -> bool:
+def remove_if_cancelled(model: Model, job: Job) -> bool:
     if not job["cancelled"]:
         return False
-    if _must_clean_up(model, job):
+    if must_clean_up(model, job):
         model.begin_cleanup(job)
     else:
-        end_as_cancelled(model, job, dispatches)
+        end_as_cancelled(model, job)
     return True
 
 

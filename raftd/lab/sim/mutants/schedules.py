@@ -30,6 +30,7 @@ def _changed_schedule_starts_over(original: Any) -> Any:
 
 
 disable_rule("pause restarts an interval", "keeps_intervals", _SCHEDULING)
+disable_rule("schedule of another tube replaced", "protects_schedule_names", _SCHEDULING)
 
 
 @mutant("completed schedule forgotten", Schedules, "complete", focus=_SCHEDULING)

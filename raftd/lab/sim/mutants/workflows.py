@@ -126,6 +126,8 @@ def _job_put_as_buried_does_not_hold_its_group(original: Any) -> Any:
 
 
 disable_rule("kick of a dead letter ends its hold", "holds_after_kicks", _WORKFLOWS)
+disable_rule("ordered tube has jobs without a group", "has_default_group", _WORKFLOWS)
+disable_rule("retry of a framework loses its place", "retries_keep_place", _WORKFLOWS)
 
 
 @mutant("job put as buried is ready", puts, "insert_jobs", focus=_IMPORTS)
@@ -380,6 +382,11 @@ disable_rule("worker misses checkpoints, deaths and kicks", "reports_checkpoints
 _FINAL = Focus({"session put": 5})
 
 disable_rule("cancelled workflow is removed", "cleans_up", _FINAL)
+disable_rule("cancelled job absorbs a unique put", "replaces_cancelled_jobs", _FINAL)
+disable_rule("workflow expires between its steps", "exempts_steps_from_ttl", _FINAL)
+disable_rule("replaced workflow is removed", "cleans_up_replaced_jobs", _FINAL)
+disable_rule("dead workflow is cancelled without a cleanup", "cleans_up_stopped_jobs", _FINAL)
+disable_rule("handled failure is replayed", "skips_handled_jobs", _FINAL)
 disable_rule("all workflows grow at the limit", "favors_workflows", _FINAL)
 
 

@@ -14,6 +14,7 @@ from raftd.server.jobs.model.job import Job, ResultRecord
 from raftd.server.jobs.state import Queue
 from raftd.server.jobs.tracking import history, lineages
 from raftd.server.jobs.workflows import parents_and_replacements
+from raftd.server.jobs.workflows.groups import find_default_name
 
 Rejection = r.JobTooBig | r.OutOfMemory | r.OverQuota | r.TubeFull
 
@@ -49,12 +50,19 @@ class Cost(Struct, gc=False):
         return self.memory_bytes + (self.jobs * sizes.DEPTH if self.depth else 0)
 
     def add_bodies(
-        self, queue: Queue, tube: str, lengths: Sequence[int], delay_ms: int, unique: str = ""
+        self,
+        queue: Queue,
+        tube: str,
+        lengths: Sequence[int],
+        delay_ms: int,
+        unique: str = "",
+        group: str = "",
     ) -> None:
         """Add the cost of jobs without options in `tube`, one for each body size in `lengths`.
 
         A nonzero `delay_ms` adds the memory of their timers. A tube that does not exist yet is
         counted too, once, and so are the drafts in a tube with a history, with the key `unique`.
+        The jobs join `group`, or the default group of an ordered tube.
         """
         count = len(lengths)
         if count == 1:  # `sum` and `max` are slow
@@ -72,6 +80,8 @@ class Cost(Struct, gc=False):
             self.disk_bytes += sum(large)
         if queue.policies.histories:
             self.memory_bytes += history.measure_drafts(queue, tube, lengths, unique)
+        if group or tube in queue.policies.tubes:
+            self._add_members(queue, tube, group, count)
         if delay_ms:
             self.memory_bytes += count * (sizes.ACTIVITY + sizes.ACTIVITY_MARGIN)
             self.memory_bytes += count * (sizes.TIMER + sizes.DELAYED)
@@ -94,7 +104,8 @@ class Cost(Struct, gc=False):
         lengths = [len(jobs[0].body)] if len(jobs) == 1 else list(map(len, map(_BODY, jobs)))
         unique = put.unique.key if put.unique is not None else ""
         for tube in tubes:
-            self.add_bodies(queue, tube, lengths, jobs[0].delay_ms if jobs else 0, unique)
+            delay_ms = jobs[0].delay_ms if jobs else 0
+            self.add_bodies(queue, tube, lengths, delay_ms, unique, put.group)
         text = memory = 0  # of each job
         for table in queue.side_tables.options:
             if (row := table.to_row(put)) is not None:
@@ -109,9 +120,6 @@ class Cost(Struct, gc=False):
                 memory += lasting_keys.measure(put.tube, put.unique.key)
         if put.group:
             text += sizes.text_bytes(put.group)
-            memory += sizes.MEMBER
-            for tube in tubes:
-                self._add_group(queue, tube, put.group)
         if put.parent:
             memory += sizes.PENDING_CHILD + sizes.CHILD
             if ancestors := lineages.find_ancestors(queue, put):
@@ -120,7 +128,7 @@ class Cost(Struct, gc=False):
             memory += sizes.PARENT + sizes.DELAYED
         if put.is_buried:
             memory += sizes.BURIED
-        if memory:
+        if memory or text:
             self.other_bytes += len(lengths) * len(tubes) * text
             self.memory_bytes += len(lengths) * len(tubes) * memory
         if len(put.traits) > 1:  # the jobs share no row
@@ -132,8 +140,11 @@ class Cost(Struct, gc=False):
         if put.may_overfill:
             self.may_overfill = True
 
-    def _add_group(self, queue: Queue, name: str, group: str) -> None:
+    def _add_members(self, queue: Queue, name: str, group: str, count: int) -> None:
         tube = queue.tubes.get(name)
+        if not (group := group or (find_default_name(queue, tube) if tube is not None else "")):
+            return
+        self.memory_bytes += count * sizes.MEMBER
         groups = tube.groups if tube is not None else None
         if groups is None or group not in groups.by_name:
             self.memory_bytes += sizes.GROUP + sizes.text_bytes(group)

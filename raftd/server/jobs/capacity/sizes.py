@@ -95,6 +95,8 @@ RACE = 300
 RACE_WAIT = 90
 CLEANUP = 120
 FAVORED = 250
+#: The mark of a child whose failure its parent has handled.
+HANDLED = 120
 #: A lineage without its content, the row in which a child keeps one, and the extras of a result
 #: that has nothing else.
 LINEAGE = 50

@@ -9,7 +9,7 @@ from raftd.common.limits import MAX_JOURNAL_BYTES
 from raftd.protocol.schema import checkpoint_names as names
 from raftd.protocol.schema import operations as o
 from raftd.protocol.schema import replies as r
-from raftd.protocol.schema.checkpoint_names import CANCEL, KEEP, MAILBOX, SIGNAL, STEP
+from raftd.protocol.schema.checkpoint_names import CANCEL, FAILURE, KEEP, MAILBOX, SIGNAL, STEP
 from raftd.protocol.schema.users import Right
 from raftd.server.jobs.auth import permissions
 from raftd.server.jobs.capacity import admission, depths, headroom, sizes
@@ -20,7 +20,7 @@ from raftd.server.jobs.model.job import Job, JobState
 from raftd.server.jobs.model.session import AnySession
 from raftd.server.jobs.state import Queue
 from raftd.server.jobs.tracking import lineages
-from raftd.server.jobs.workflows import mailboxes, suspensions
+from raftd.server.jobs.workflows import handled_failures, mailboxes, suspensions
 from raftd.server.jobs.workflows.journals import Journal, StoredCheckpoint, measure_checkpoint
 from raftd.server.jobs.workflows.tables import Parent
 
@@ -61,6 +61,8 @@ def checkpoint(queue: Queue, session: AnySession, operation: o.Checkpoint) -> r.
         return rejection
     if prefix == STEP:
         queue.observer.step_stored(job.id, step)
+    elif prefix == FAILURE:
+        handled_failures.failure_stored(queue, job, name)
     if child_id:
         queue.workflows.parents.setdefault(job.id, Parent(False, array("q"), {}))
         depths.record(queue, cost, child_id)

@@ -135,10 +135,14 @@ def _put_new(queue: Queue, session: AnySession, put: o.Put) -> r.OperationReply:
             return result_records.store_record(queue, session, record, put, cost)
         if put.unique.replaces:
             return unique_puts.put_replacing(queue, session, put, put.unique, existing, cost)
-        if existing is not None:
+        if existing is not None and not (
+            existing.id in queue.tracking.cancelled and queue.rules.replaces_cancelled_jobs
+        ):
             return unique_puts.put_duplicate(queue, session, put, existing.id, cost)
         if put.unique.is_lasting and not unique_keys.find_retention_ms(queue, put.tube):
             return r.NotRetained(put.tube)
+        if existing is not None:  # it is cancelled, and may never do the work
+            return unique_puts.put_replacing(queue, session, put, put.unique, existing, cost)
     if rejection := admission.admit_put(queue, session, cost, put.is_follow_up, put.running_job):
         return rejection
     first_id = queue.last_id + 1

@@ -17,9 +17,9 @@ from raftd.server.jobs.model.job import Job, JobState
 from raftd.server.jobs.model.job_events import JobEventKind
 from raftd.server.jobs.model.session import AnySession
 from raftd.server.jobs.model.tube import Tube
-from raftd.server.jobs.policies import overflow_and_dead_letters, records, unique_keys
+from raftd.server.jobs.policies import overflow_and_dead_letters, unique_keys
 from raftd.server.jobs.state import Queue
-from raftd.server.jobs.workflows import groups, parents_and_replacements
+from raftd.server.jobs.workflows import handled_failures, parents_and_replacements
 
 
 def is_selected(queue: Queue, selection: Selection, job: Job) -> bool:
@@ -172,6 +172,8 @@ def _replay_job(queue: Queue, session: AnySession, operation: Replay, job: Job) 
         return False
     if parents_and_replacements.is_outdated(queue, job, target):
         return False
+    if not operation.to and handled_failures.is_handled(queue, job, target):
+        return False
     if target == job.tube.name:
         return type(job_operations.kick_job(queue, session, job.id)) is r.Kicked
     return target != "" and _move(queue, session, job, target)
@@ -183,9 +185,7 @@ def _move(queue: Queue, session: AnySession, job: Job, name: str) -> bool:
     if target is not None and not _admit(queue, job, target):
         return False
     reservations.dequeue(queue, [job])
-    records.move_job(queue, job, queue.tube(name))
-    records.clear_dead_state(queue, job)
-    groups.job_replayed(queue, job)
+    placement.revive(queue, job, name)
     placement.make_ready(queue, job, JobEventKind.MOVED, session.key)
     queue.drop_if_unused(before)
     return True

@@ -116,6 +116,8 @@ def set_schedule(queue: Queue, session: AnySession, operation: o.SetSchedule) ->
         return r.ScheduleSet(version)
     existing = queue.schedules.by_name.get(name)
     exists = existing is not None
+    if existing is not None and _is_name_taken(queue, existing, operation):
+        return r.ScheduleRefused("conflict", existing.version)
     if plan is not None and (rejection := _admit_plan(queue, session, plan, existing)):
         return rejection
     reply = queue.schedules.set(
@@ -130,6 +132,12 @@ def set_schedule(queue: Queue, session: AnySession, operation: o.SetSchedule) ->
         action = "set-schedule" if plan is not None else "remove-schedule"
         audit.record(queue, session, action, name)
     return reply
+
+
+def _is_name_taken(queue: Queue, existing: Schedule, operation: o.SetSchedule) -> bool:
+    """Return whether a request would replace another tube's schedule that it may not know of."""
+    is_moved = operation.plan is not None and operation.plan.tube != existing.plan.tube
+    return is_moved and operation.version is None and queue.rules.protects_schedule_names
 
 
 def _admit_plan(

@@ -36,18 +36,23 @@ def put_replacing(
 ) -> r.OperationReply:
     """Put a job in place of `old`, the job with its unique key.
 
-    A reserved job passes its key to the new job, which waits for its end.
+    A job that is reserved or must clean up passes its key to the new job, which waits for its end.
     """
-    if old is not None and old.state is not JobState.RESERVED:
+    is_queued = old is not None and old.state is not JobState.RESERVED
+    if old is not None and is_queued and not placement.cleans_up_if_replaced(queue, old):
         return _replace(queue, session, put, unique, old, cost)
     if rejection := admission.admit_put(queue, session, cost, put.is_follow_up, put.running_job):
         return rejection
     depths.record(queue, cost, queue.last_id + 1)
     tube, new = queue.tube(put.tube), _limit_delay(put.jobs[0], unique, 0)
+    if is_queued:  # the admission can have evicted it
+        old = unique_keys.find_unique_job(queue, put.tube, unique.key)
     if old is not None:
         unique_keys.free_unique_key(queue, old)
         queue.workflows.replacements[old.id] = queue.last_id + 1
     id = placement.insert(queue, tube, new, [new.body], [session.key], put, old is not None)
+    if old is not None and is_queued:
+        placement.cancel(queue, old)
     return r.InsertedMany(id, 1, False)
 
 
@@ -70,7 +75,8 @@ def _replace(
     job = placement.to_job(old.id, tube, new, new.body, old.created_ms)
     rows = queue.side_tables.to_rows(put)
     reservations.dequeue(queue, [old])
-    with groups.keep_place(queue, old, put.group, not new.delay_ms and not put.is_buried):
+    group = put.group or groups.find_default_name(queue, tube)
+    with groups.keep_place(queue, old, group, not new.delay_ms and not put.is_buried):
         placement.remove(queue, [old], Departure.REPLACED)
     depths.record(queue, cost, job.id)
     placement.place(queue, job, JobEventKind.REPLACED, session.key, put, rows, is_waiting)

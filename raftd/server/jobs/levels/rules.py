@@ -153,6 +153,22 @@ class Rules(Struct, frozen=True):
     keeps_lineages: Annotated[bool, Since(13)]
     #: Subscriptions to many tubes share a tube set.
     shares_tubes: Annotated[bool, Since(13)]
+    #: A put with the unique key of a cancelled job creates a job, which waits for the end of that.
+    replaces_cancelled_jobs: Annotated[bool, Since(13)]
+    #: A time to live ends when the steps of its job begin.
+    exempts_steps_from_ttl: Annotated[bool, Since(13)]
+    #: A job whose steps have begun cleans up before its replacement runs.
+    cleans_up_replaced_jobs: Annotated[bool, Since(13)]
+    #: A dead or buried job whose steps have begun cleans up when it is cancelled.
+    cleans_up_stopped_jobs: Annotated[bool, Since(13)]
+    #: A replay skips a job whose failure its parent or its dead letter task has handled.
+    skips_handled_jobs: Annotated[bool, Since(13)]
+    #: The tube of a schedule changes only if the request has the schedule's version.
+    protects_schedule_names: Annotated[bool, Since(13)]
+    #: In an ordered tube, the jobs that are put without a group form one group.
+    has_default_group: Annotated[bool, Since(13)]
+    #: A framework's retry takes the place of the failed job in its group.
+    retries_keep_place: Annotated[bool, Since(13)]
 
 
 @cache

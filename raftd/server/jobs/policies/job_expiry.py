@@ -29,7 +29,7 @@ def ttl_expired(queue: Queue, job: Job) -> None:
     """
     record = queue.policies.policy_records[job.id]
     queue.timers.remove((record.expires_ms, Kind.EXPIRE, job.id))
-    if not records.find_ttl_ms(queue, job):  # the limit was removed after the job was put
+    if not records.find_ttl_ms(queue, job):  # the limit was removed, or the steps have begun
         record.expires_ms = 0
         return
     record.has_expired = True

@@ -27,7 +27,12 @@ def set_ttl(queue: Queue, job: Job, ttl_ms: int) -> None:
 
 
 def find_ttl_ms(queue: Queue, job: Job) -> int:
-    """Return the shorter of the job's and its tube's time to live, or 0 if neither is set."""
+    """Return the shorter of the job's and its tube's time to live, or 0 if neither applies.
+
+    None applies once the job's steps have begun, because an expiry would leave their work undone.
+    """
+    if queue.rules.exempts_steps_from_ttl and queue.has_begun_steps(job):
+        return 0
     own_ms, tube_ms = queue.policies.ttls.get(job.id) or 0, (job.tube.policy or NO_POLICY).ttl_ms
     return min(own_ms, tube_ms) or own_ms or tube_ms
 
@@ -85,7 +90,7 @@ def _find_own_expiry_ms(queue: Queue, job: Job) -> int:
 
 def find_own_ttl_left_ms(queue: Queue, job: Job, now_ms: int) -> int | None:
     """Return the rest of the job's own time to live. A kick or the end of a wait restarts it."""
-    if not (own_ms := queue.policies.ttls.get(job.id)):
+    if not (own_ms := queue.policies.ttls.get(job.id)) or not find_ttl_ms(queue, job):
         return None
     if job.state is JobState.BURIED or job.is_waiting:
         return own_ms

@@ -72,7 +72,7 @@ def requeue(
 ) -> None:
     """Return `job` to its tube, or expire it if its time to live elapsed while it was reserved.
 
-    If its replacement is waiting, the job is removed, so that the replacement runs instead.
+    If its replacement is waiting, the job cleans up or is removed, so that the replacement runs.
     """
     if placement.remove_if_cancelled(queue, job, event, session):
         return
@@ -83,7 +83,10 @@ def requeue(
         job_expiry.expire(queue, job)
     elif queue.workflows.replacements and parents_and_replacements.is_superseded(queue, job):
         placement.report_event(queue, job, event, session)
-        placement.discard(queue, job, Departure.SUPERSEDED)
-        reservations.reservation_ended(queue, job.tube)
+        if placement.cleans_up_if_replaced(queue, job):
+            placement.begin_cleanup(queue, job)
+        else:
+            placement.discard(queue, job, Departure.SUPERSEDED)
+            reservations.reservation_ended(queue, job.tube)
     else:
         placement.enqueue(queue, job, delay_ms, event, session)

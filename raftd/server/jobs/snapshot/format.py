@@ -704,6 +704,15 @@ class CleanupsPiece(Piece, frozen=True, tag=111):
     rows: list[tuple[int, bool]]
 
 
+class HandledPiece(Piece, frozen=True, tag=133):
+    """The children whose failure their parent has handled: (job, True)."""
+
+    since = 13
+    table = "workflows.handled"
+
+    rows: list[tuple[int, bool]]
+
+
 class FavoredPiece(Piece, frozen=True, tag=112):
     """The jobs that are favored at the memory limit: (job, (place, time of its last run))."""
 
@@ -838,6 +847,7 @@ SideTablePiece = (
     | JournalsPiece
     | RacesPiece
     | CleanupsPiece
+    | HandledPiece
     | FavoredPiece
     | TraitsPiece
     | AncestorsPiece

@@ -11,7 +11,7 @@ the end of the entry.
 
 Read `raftd/server/jobs/model/group_data.py` and `tables.py` first, then `turns.py`, `groups.py` and
 `parents_and_replacements.py`. For steps, read `journals.py` before `suspensions.py`, `stays.py`,
-`mailboxes.py` and `step_values.py`. The operations are in `raftd/server/jobs/handlers/puts.py`,
-`raftd/server/jobs/handlers/unique_puts.py`, `raftd/server/jobs/handlers/successors.py` and
-`raftd/server/jobs/handlers/parent_closing.py`.
+`mailboxes.py`, `step_values.py` and `handled_failures.py`. The operations are in
+`raftd/server/jobs/handlers/puts.py`, `raftd/server/jobs/handlers/unique_puts.py`,
+`raftd/server/jobs/handlers/successors.py` and `raftd/server/jobs/handlers/parent_closing.py`.
 """

@@ -9,14 +9,15 @@ Each function for a job event updates the job's group and then calls `_refresh`,
 which jobs are blocked. Callers skip these functions if the tube has no groups. Only the next job of
 each group is indexed for dispatching, so a long group does not slow down the others.
 
-Rules do not limit jobs without a group. They have nothing in common that could need an order, and
-`concurrency` already limits a whole tube.
+Rules do not limit jobs without a group, so a job that is put into an ordered tube always gets one.
+`group_concurrency` needs no such default, because `concurrency` already limits a whole tube.
 """
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import islice
 
+from raftd.protocol.schema.operations import Put
 from raftd.server.jobs.capacity.sizes import text_bytes
 from raftd.server.jobs.containers.sorted_pages import SortedPages
 from raftd.server.jobs.containers.timers import Kind
@@ -33,6 +34,8 @@ from raftd.server.jobs.model.tube import Tube
 from raftd.server.jobs.state import Queue
 from raftd.server.jobs.workflows import turns
 
+#: The group of the jobs that are put into an ordered tube without one.
+_DEFAULT_NAME = "default"
 #: The position of a job that returns to the front of its group, after it died or was removed.
 _FRONT = -1
 #: A group indexes the retries of at most this many priorities, to bound the work of `_refresh`.
@@ -202,6 +205,29 @@ def _release_hold(queue: Queue, job: Job, member: Member) -> None:
 
 
 # -- job events ---------------------------------------------------------------------------------
+
+
+def find_default_name(queue: Queue, tube: Tube) -> str:
+    """Return the group of a job that is put into `tube` without one, or "" if it gets none."""
+    is_ordered = tube.policy is not None and tube.policy.is_ordered
+    return _DEFAULT_NAME if is_ordered and queue.rules.has_default_group else ""
+
+
+def job_put(queue: Queue, job: Job, put: Put | None) -> None:
+    """Add a new job to its group, if it has one. Call this before the job is queued.
+
+    A framework retries a running job by putting a new job. That takes the same position, and so
+    blocks an ordered group during its delay, like any other retry.
+    """
+    if not (name := (put and put.group) or find_default_name(queue, job.tube)):
+        return
+    join(queue, job, name)
+    if put is not None and put.is_retry and put.unique is None and queue.rules.retries_keep_place:
+        member, failed = (queue.workflows.members.get(id) for id in (job.id, put.running_job))
+        is_queued = not (put.open_ms or put.is_buried)
+        if member and failed and failed.group is member.group and failed.position and is_queued:
+            member.position = failed.position
+            member.group.line.add((member.position, job.id))
 
 
 def join(queue: Queue, job: Job, name: str) -> None:

@@ -26,7 +26,6 @@ def _needs_suspension(queue: Queue, job: Job, now_ms: int) -> bool:
     tube = job.tube
     return bool(
         find_time_limit_ms(queue, job)
-        or queue.policies.ttls.get(job.id)
         or queue.is_last_attempt(job)  # a crash during the wait would make it dead
         or job.id in queue.tracking.cancelled
         or tube.pause_until_ms > now_ms

@@ -103,6 +103,8 @@ class Workflows:
         self.races = Races(tables, is_paged=True)
         #: The cancelled jobs that must clean up, and whether their children are being cancelled.
         self.cleanups: SideTable[bool] = SideTable(tables, sizes.CLEANUP, is_paged=True, weight=0)
+        #: The children whose failure their parent has handled (`handled_failures.py`).
+        self.handled: SideTable[bool] = SideTable(tables, sizes.HANDLED, is_paged=True, weight=0)
         #: The number of each favored job's place, and when it last ran (`capacity/headroom.py`).
         self.favored: SideTable[tuple[int, int]] = SideTable(tables, sizes.FAVORED, weight=0)
 

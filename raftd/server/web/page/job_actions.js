@@ -28,7 +28,9 @@ const ACTIONS = {
     text:
       "A dead letter returns to its source tube, and a buried job becomes ready. The attempts of " +
       "a dead job are reset.",
-    skipped: "changed meanwhile, or the source tube is full or has a job with the same unique key",
+    skipped:
+      "changed meanwhile, handled by a parent or a dead letter task, or the source tube is full " +
+      "or has a job with the same unique key",
   },
   Cancel: {
     done: "Cancelled",

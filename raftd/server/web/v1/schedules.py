@@ -143,6 +143,12 @@ class ScheduleApi(QueueApi):
             case r.TubeFull():
                 raise Rejected("tube-full", headers=RETRY_SOON)
             case r.ScheduleRefused(reason="conflict", version=version):
+                if isinstance(operation, operations.SetSchedule) and operation.version is None:
+                    raise Rejected(
+                        "schedule-changed",
+                        "The schedule exists for another tube. Choose another name, or pass "
+                        f"version={version} to replace that schedule.",
+                    )
                 detail = (
                     f"The current version is {version}."
                     if version

@@ -312,8 +312,18 @@ def test_a_schedule_forgets_its_job_in_another_tube():
     queue.plan(skips_overlap=True)
     queue.tick(0, 1_000)
     queue.tick(1_000, 2_000)
-    queue.change(operations.SetSchedule("daily", replace(queue.daily.plan, tube="other")))
+    queue.change(operations.SetSchedule("daily", replace(queue.daily.plan, tube="other"), 1))
     assert [queue.tick(2_000, 3_000, version=2), queue.tick(3_000, 4_000, version=2)] == [1, 0]
+
+
+@pytest.mark.parametrize("level", [12, 13])
+def test_the_name_of_a_schedule_is_not_taken_by_another_tube(level):
+    queue = Schedules()
+    queue.machine.level = level
+    queue.plan()
+    reply = queue.change(operations.SetSchedule("daily", replace(queue.daily.plan, tube="other")))
+    expected = {12: (r.ScheduleSet(2), "other"), 13: (r.ScheduleRefused("conflict", 1), "mail")}
+    assert (reply, queue.daily.plan.tube) == expected[level]
 
 
 def test_a_manual_run_does_not_hide_the_unfinished_job():

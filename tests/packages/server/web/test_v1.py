@@ -283,6 +283,8 @@ def test_schedule_is_set_paused_run_and_deleted():
     assert listener.request("POST", f"{path}/run")[0] == 201
     assert listener.request("POST", f"{path}/pause", {"paused": False})[1]["is_paused"] is False
     assert listener.problem("PUT", f"{path}?version=7", plan) == (409, "schedule-changed")
+    status, problem = listener.request("PUT", path, plan | {"tube": "other"})
+    assert (status, "pass version=1 to replace" in problem["detail"]) == (409, True)
     assert listener.problem("PUT", path, {"tube": "t", "cron": "* * *"}) == (422, "bad-schedule")
     assert listener.problem(
         "PUT", path, {"tube": "t", "every_s": 1, "at": "2100-01-01T00:00:00Z"}

@@ -1,4 +1,4 @@
-"""The invariants that cancelled workflows clean up (I85), and that workflows drain (I86)."""
+"""The invariants that workflows clean up (I85), drain (I86), and stay undone once handled (I89)."""
 
 from msgspec.structs import replace
 
@@ -26,6 +26,8 @@ def check_workflows(original: StateMachine, seed: int) -> None:
     """Check one of the invariants, which `seed` selects."""
     if seed % 3:
         _check_cleanup(Application(original), is_running=seed % 3 == 1)
+        _check_other_ends(application := Application(original), is_dead=seed % 3 == 1)
+        _check_handled_child(application)
     else:
         _check_growth(Application(original))
 
@@ -60,6 +62,42 @@ def _check_cleanup(application: Application, is_running: bool) -> None:
     endings = [machine.tracking.endings.find(id) for id in (job.id, child, new)]
     cancelled = _TUBE, "cancelled"
     require(endings == [cancelled, cancelled, None], "I85", f"a cleanup has left {endings}")
+
+
+def _check_other_ends(application: Application, is_dead: bool) -> None:
+    """Check that no expiry, replacement or death spares a job its cleanup, or loses a put."""
+    application.put(_TUBE, unique=o.Unique("run"))
+    application.perform(o.CancelJobs([(first := _reserve(application, 1)[0]).id]))
+    application.put(_TUBE, unique=o.Unique("run"), ttl_ms=1_000)
+    application.perform(o.Release([(first.id, first.token)]))
+    application.wait(1)
+    jobs = _reserve(application, 1)
+    require(bool(jobs), "I30", "a put with the key of a cancelled job is lost")
+    key = id, _ = jobs[0].id, jobs[0].token
+    application.perform(o.Checkpoint(key, "step:a", _VALUE))
+    if is_dead:
+        application.perform(o.DeadLetter([key]))
+        application.perform(o.CancelJobs([id]))
+    else:
+        application.perform(o.Release([key], ENDLESS_PAUSE_MS, until=o.Wakeup("signal:a", 1)))
+        application.wait(2_000)
+        application.put(_TUBE, ENDLESS_PAUSE_MS, unique=o.Unique("run", replaces=True))
+    jobs = _reserve(application, 2)
+    found = [(each.id, each.needs_cleanup) for each in jobs]
+    require(found == [(id, True)], "I85", f"{found} run instead of the cleanup of job {id}")
+    application.perform(o.Delete([(id, jobs[0].token)]))
+
+
+def _check_handled_child(application: Application) -> None:
+    application.put(_TUBE)
+    (parent,) = _reserve(application, 1)
+    application.perform(o.Checkpoint(key := (parent.id, parent.token), "child:a", child=_CHILD))
+    (child,) = _reserve(application, 1)
+    application.perform(o.DeadLetter([(child.id, child.token)]))
+    application.perform(o.Checkpoint(key, "failure:a", b"{}"))
+    application.perform(o.Delete([key]))
+    reply = application.perform(o.Replay(o.Selection(_TUBE), "move"))
+    require((reply.done, reply.skipped) == (0, 1), "I89", f"a handled child has got {reply}")
 
 
 def _check_growth(application: Application) -> None:

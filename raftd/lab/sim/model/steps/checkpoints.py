@@ -61,6 +61,8 @@ def store(
     if refusal := _admit(model, key, job, name, body, cost, not is_imported, mark):
         return refusal
     job["checkpoints"][name] = [model.now_ms, run_ms, body]
+    if name.startswith("failure"):
+        tracking.failure_stored(model, job, name)
     if child is not None:
         dependencies.make_parent(model, job)
         child_id = model.insert(put, *put.jobs[0])
@@ -224,7 +226,6 @@ def suspend(
     child_ids: Sequence[int] = (),
 ) -> bool:
     """Begin the wait of a job that is being released. Return whether it has a delay."""
-    policies.update_ttl_after_failure(model, job)
     pending = {child["id"] for child in dependencies.find_pending(model, job["id"])}
     revived = {
         id
@@ -235,6 +236,7 @@ def suspend(
     must_wait = len(job["checkpoints"]) <= seen and not have_children_ended
     job |= {"awaits": name, "suspended": True, "other awaits": list(others)}
     job["awaited children"] = set(child_ids) if must_wait else set()
+    policies.update_ttl_after_failure(model, job)
     return must_wait
 
 

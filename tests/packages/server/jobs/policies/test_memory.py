@@ -176,6 +176,12 @@ def cancel_workflows(queue):
         queue.request(o.CancelJobs(list(IDS[start : start + 100])))
 
 
+def handle_failures(queue):
+    put(queue)
+    for id in IDS:
+        queue.machine.workflows.handled[id] = True
+
+
 def start_races(queue):
     for job in reserve(queue):
         others = tuple(f"signal:{name}-{job[0]}" for name in ("paid", "rejected"))
@@ -200,6 +206,7 @@ FILLS = {
     "suspended jobs": lambda queue: store_checkpoints(queue, 1),
     "checkpoints": lambda queue: store_checkpoints(queue, 6),
     "cleanups": cancel_workflows,
+    "handled failures": handle_failures,
     "races": start_races,
     "recorded checkpoints": record_checkpoints,
     "jobs": put,

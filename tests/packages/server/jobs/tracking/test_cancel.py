@@ -127,3 +127,14 @@ def test_cancelling_needs_manage_and_reveals_no_unreadable_job(rights, reply):
     queue.as_user(1, queue.user("ann", *((right, "mail") for right in rights)))
     assert only(queue.do(c.Perform(1, o.CancelJobs([1])))) == reply
     assert (1 in queue.machine.jobs) == (reply != CHANGED)
+
+
+@pytest.mark.parametrize("end", [o.Release, o.Fail, o.Delete])
+def test_put_with_the_key_of_a_cancelled_job_runs_after_it(end):
+    queue, key = Tracked(), o.Unique("a")
+    queue.cancel(old := queue.add("reserved", unique=key))
+    new = queue.add(unique=key)
+    assert queue.request(o.Put("mail", [JOB], unique=key)) == r.InsertedMany(new, 1, True)
+    assert queue.take() == []
+    queue.request(end([(old, 0)]))
+    assert queue.reserve().id == new != old

@@ -162,7 +162,7 @@ def test_further_ancestors_and_records_with_an_error_are_reported(has_failed, pa
     queue.complete(id, "")
     if has_failed:
         queue.request(o.Bury([(2, 0)], error="ada@"))
-        queue.cancel(2)
+        queue.request(o.Delete([(2, 0)]))
     else:
         queue.complete(2, "")
     reply = queue.request(replace(BY_HEADER, after=queue.request(BY_HEADER).after))

@@ -253,8 +253,9 @@ def test_dead_letter_keeps_its_checkpoints_for_the_replay():
 
 
 @pytest.mark.parametrize(("max_attempts", "outcome"), [(3, "pending"), (0, "expired")])
-def test_time_to_live_treats_a_suspended_job_like_a_retry(max_attempts, outcome):
+def test_time_to_live_treats_a_suspended_job_like_a_retry_at_level_12(max_attempts, outcome):
     queue = Journals(mail=Policy(max_attempts=max_attempts, ttl_ms=1_000))
+    queue.machine.level = 12
     id = queue.sleeper()
     queue.later(2_000)
     assert queue.outcome(id) == outcome
@@ -303,8 +304,9 @@ def test_suspended_job_keeps_its_key_and_a_replacement_starts_afresh():
     queue = Journals()
     id = queue.sleeper(unique=o.Unique("a"))
     assert queue.send(unique=o.Unique("a")) == r.InsertedMany(id, 1, True)
-    assert queue.send(unique=o.Unique("a", replaces=True)).first == id
-    assert (queue.reserve().checkpoints, queue.values(id)) == (0, {})
+    new = queue.add(unique=o.Unique("a", replaces=True))
+    queue.finish(queue.reserve().id)
+    assert (queue.reserve().checkpoints, queue.values(new)) == (0, {})
 
 
 def test_history_keeps_the_names_and_times_but_not_the_values():

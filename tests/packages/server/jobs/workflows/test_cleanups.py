@@ -1,4 +1,4 @@
-"""Jobs that are cancelled after their steps have begun."""
+"""Jobs that are cancelled, replaced or overdue after their steps have begun."""
 
 import pytest
 
@@ -164,10 +164,96 @@ def test_replacement_waits_for_the_cleanup():
     assert queue.ids() == [new]
 
 
-def test_time_to_live_starts_again():
-    queue = Journals()
-    queue.store(id := queue.add("reserved", ttl_ms=1_000))
+@pytest.mark.parametrize("state", ["suspended", "reserved", "buried"])
+def test_replaced_job_cleans_up_first(state):
+    queue, key = Journals(), o.Unique("a", replaces=True)
+    queue.store(id := queue.add("reserved", unique=key))
+    if state == "suspended":
+        queue.suspend(id)
+    elif state == "buried":
+        queue.change(o.Bury, id)
+    new = queue.add(unique=key)
+    assert queue.send(unique=key).first == new != id
+    if state == "reserved":
+        queue.suspend(id)
+    job = queue.reserve()
+    assert (job.id, job.needs_cleanup, queue.ids()) == (id, True, [])
+    queue.finish(id)
+    assert (queue.outcome(id), queue.ids()) == ("cancelled", [new])
+
+
+def test_replacement_does_not_wait_for_a_job_that_it_has_evicted():
+    queue = Journals(mail=Policy(max_jobs=1, overflow="drop_oldest"))
+    queue.signal(queue.sleeper(unique=o.Unique("a")))
+    queue.later(1)
+    new = queue.add(unique=o.Unique("a", replaces=True))
+    assert queue.drain() == [new]
+    assert queue.is_empty()
+
+
+@pytest.mark.parametrize("dead_letter", ["", "dead"])
+def test_dead_job_cleans_up_in_its_tube_and_at_the_front_of_its_group(dead_letter):
+    policy = Policy(max_attempts=1, dead_letter=dead_letter, is_ordered=True, holds_on_dead=True)
+    queue = Journals(mail=policy)
+    queue.store(id := queue.add("reserved", group="a", unique=o.Unique("a")))
+    later = queue.add(group="a")
+    queue.fail(id)
+    queue.cancel(id)
+    queue.restarted()
+    job = queue.reserve()
+    assert (job.id, job.needs_cleanup, job.failures) == (id, True, 0)
+    queue.finish(id)
+    assert (queue.outcome(id), queue.drain(), queue.is_empty()) == ("cancelled", [later], True)
+    assert "dead" not in queue.machine.tubes
+
+
+def test_dead_letter_whose_task_has_stored_a_step_does_not_clean_up():
+    queue = Journals(mail=Policy(max_attempts=1, dead_letter="dead"))
+    queue.store(id := queue.add("reserved"))
+    queue.fail(id)
+    queue.reserve("dead")
+    queue.store(id, "step:refund")
+    queue.suspend(id)
+    queue.cancel(id)
+    assert queue.is_empty()
+
+
+@pytest.mark.parametrize("is_own", [False, True])
+@pytest.mark.parametrize("first_step_ms", [0, 2_000])
+def test_time_to_live_ends_when_the_steps_begin(is_own, first_step_ms):
+    queue = Journals(mail=Policy(ttl_ms=0 if is_own else 1_000))
+    id = queue.add("reserved", ttl_ms=1_000 * is_own)
+    queue.later(first_step_ms)
+    queue.store(id)
+    queue.suspend(id)
+    queue.later(2_000)
+    assert (queue.outcome(id), queue.info(id).ttl_ms) == ("pending", None)
     queue.cancel(id)
     queue.later(2_000)
-    queue.change(o.Release, id)
-    assert queue.reserve().ttl_left_ms == 1_000
+    job = queue.reserve()
+    assert (job.needs_cleanup, job.ttl_left_ms) == (True, None)
+
+
+def test_dead_letter_with_steps_expires():
+    queue = Journals(mail=Policy(max_attempts=1, dead_letter="dead"), dead=Policy(ttl_ms=1_000))
+    queue.store(id := queue.add("reserved"))
+    queue.fail(id)
+    queue.later(2_000)
+    assert queue.is_empty()
+
+
+@pytest.mark.parametrize("end", ["expiry", "replacement", "death"])
+def test_job_ends_without_a_cleanup_at_level_12(end):
+    queue = Journals()
+    queue.machine.level = 12
+    queue.store(id := queue.add("reserved", ttl_ms=1_000, unique=o.Unique("a")))
+    if end == "death":
+        queue.change(o.DeadLetter, id)
+        queue.cancel(id)
+    else:
+        queue.suspend(id)
+    if end == "replacement":
+        assert queue.send(unique=o.Unique("a", replaces=True)).first == id
+    else:
+        queue.later(2_000)
+    assert id not in queue.machine.workflows.journals

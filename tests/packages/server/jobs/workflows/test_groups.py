@@ -214,3 +214,36 @@ def test_removing_the_policy_unblocks_a_waiting_worker():
     queue.do(c.Watch(2, "mail"), c.Reserve(2, None))
     queue.set(mail=None)
     assert queue.where(2) == ("mail", "reserved")
+
+
+def test_jobs_that_are_put_without_a_group_are_ordered_too():
+    queue = Flows(mail=Policy(is_ordered=True))
+    queue.request(o.Put("mail", [new_job()] * 2))
+    queue.do(*[c.Put(1, 0, 0, 60_000, b"", "mail")] * 5)
+    queue.add(unique=o.Unique("a"))
+    queue.add()
+    queue.add(unique=o.Unique("a", replaces=True))
+    assert queue.ids() == [1]
+    queue.request(o.DeleteAndPut((1, 0), [o.Put("mail", [new_job(pri=0)])]))
+    assert queue.drain() == list(range(2, 11))
+    assert queue.is_empty()
+
+
+def test_jobs_without_a_group_are_not_ordered_at_level_12():
+    queue = Flows(mail=Policy(is_ordered=True))
+    queue.machine.level = 12
+    assert [queue.add(), queue.add()] == queue.ids()
+
+
+def test_retry_of_a_framework_keeps_the_place_in_its_group():
+    queue = Flows(mail=Policy(is_ordered=True))
+    failed, later = queue.add("reserved", group="a"), queue.add(group="a")
+    other = queue.add(group="b")
+    retry, stranger = (
+        queue.send(new_job(delay_ms=1_000), group=name, is_retry=True, running_job=failed).first
+        for name in "ab"
+    )
+    queue.finish(failed)
+    assert queue.drain() == [other]
+    queue.later(1_000)
+    assert [id for id in queue.drain() if id != stranger] == [retry, later]

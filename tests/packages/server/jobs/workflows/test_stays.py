@@ -26,7 +26,7 @@ def pause(queue, tube):
 
 
 def test_only_the_current_reservation_may_stay():
-    queue = start(Policy(max_attempts=2, concurrency=1, ttl_ms=HOUR_MS))
+    queue = start(Policy(max_attempts=2, concurrency=1, ttl_ms=HOUR_MS), ttl_ms=HOUR_MS)
     assert may_stay(queue)
     assert not queue.read(1).may_stay
     queue.suspend(1)
@@ -38,7 +38,6 @@ def test_only_the_current_reservation_may_stay():
     [
         (Policy(time_limit_ms=HOUR_MS), {}),
         (None, {"time_limit_ms": HOUR_MS}),
-        (None, {"ttl_ms": HOUR_MS}),
         (Policy(max_attempts=1), {}),
         (Policy(rate=1_000), {}),
     ],
