@@ -235,14 +235,14 @@ class AttemptJournal:
                     self.unsaved[failure] = names.ABANDONED
                 self.unsaved[wait.keys[0]] = b""
 
-    def list_unread(self) -> list[str]:
-        """Return the name of each signal whose value the function has not received."""
-        return [
-            name
-            for name, use in self._signals
-            if use > self.read_signals.get(name, 0)
-            if use == 1 or names.MAILBOX + name in self.stored  # others have ended a sleep
-        ]
+    def count_unread(self) -> dict[str, int]:
+        """Return the number of values that the function has not received, by signal."""
+        counts: dict[str, int] = {}
+        for name, use in self._signals:
+            is_value = use == 1 or names.MAILBOX + name in self.stored  # others end a sleep
+            if is_value and use > self.read_signals.get(name, 0):
+                counts[name] = counts.get(name, 0) + 1
+        return counts
 
     @property
     def resets_attempts(self) -> bool:

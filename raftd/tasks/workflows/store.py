@@ -37,6 +37,7 @@ POLL_S = 5.0
 
 #: The beginning of the checkpoints that mark the start of a try.
 _START = names.START[:-1]
+_NO_LOCK: AbstractAsyncContextManager[None] = nullcontext()
 _TOO_FULL = "steps cannot run until other jobs have finished, because the memory is full"
 
 
@@ -54,9 +55,9 @@ class JournalStore:
         self._now = now
         self._must_pause = self.reservation.job.must_pause
         self._policy: policy_document.PolicyDocument | None = None
-        create_lock = asyncio.Lock if isinstance(job, AsyncJob) else nullcontext
-        self._reading: AbstractAsyncContextManager[None] = create_lock()
-        self._saving: AbstractAsyncContextManager[None] = create_lock()
+        is_async = isinstance(job, AsyncJob)
+        self._reading = asyncio.Lock() if is_async else _NO_LOCK
+        self._saving = asyncio.Lock() if is_async else _NO_LOCK
 
     @property
     def stores_tries(self) -> bool:

@@ -2,7 +2,6 @@
 
 import asyncio
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context
@@ -334,7 +333,7 @@ class Workflow:
 
     def report_unread(self) -> None:
         """Log the signals that end with the job."""
-        for name, count in Counter(self._journal.list_unread()).items():
+        for name, count in self._journal.count_unread().items():
             self._store.warn(f"has ended without reading {count} value(s) of the signal {name!r}")
 
     async def _mark_mailbox(self, wait: Operation) -> None:
