@@ -72,7 +72,7 @@ export type {
   WaitForOptions,
   Withdrawable,
 } from "./steps/calls.js";
-export type { Repeatable, StepOptions } from "./steps/operations.js";
+export type { StepOptions } from "./steps/operations.js";
 export { type FakeJob, type MakeJobOptions, makeJob } from "./testing.js";
 export type { Tracing } from "./tracing.js";
 export { Bury, DeadLetter, Retry, Snooze, Verdict } from "./verdicts.js";

@@ -103,7 +103,7 @@ export class Job<Data = Untyped, Tubes = Untyped, Tube = string> extends Content
 
   /**
    * Call `run` unless an earlier attempt has stored its result, and return that result as it is
-   * stored in JSON. `name` must be the same in each attempt, and unique without `repeats`.
+   * stored in JSON. `name` must be the same in each attempt, and can repeat.
    *
    * If `run` throws, the step is retried. After its last try, or for `DeadLetter`, this rejects
    * with `StepFailed`. Options that the step lacks come from the tube's policy.

@@ -54,8 +54,8 @@ class Interpreter {
       if (count <= fails) throw new RangeError(`${call} is down`);
       return call;
     };
-    const options = { maxAttempts: maxAttempts ?? undefined, repeats: true, signal };
-    const value = await this.#record(scope, this.job.step(name, effect, options));
+    const step = this.job.step(name, effect, { maxAttempts: maxAttempts ?? undefined, signal });
+    const value = await this.#record(scope, step);
     this.run.expect(value === call, `step ${call} has returned ${value}`);
   }
 
@@ -73,7 +73,7 @@ class Interpreter {
   }
 
   async child({ name, ms, fails, timeout_ms: timeoutMs }, scope) {
-    const child = await this.job.spawn(name, "child", { json: { ms, fails }, repeats: true });
+    const child = await this.job.spawn(name, "child", { json: { ms, fails } });
     const { signal } = scope;
     const end = timeoutMs === null ? child.result({ signal }) : child.wait({ timeoutMs, signal });
     await this.#record(scope, end).catch((error) => {

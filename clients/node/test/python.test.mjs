@@ -153,7 +153,7 @@ while Client.shared(app.url).peek(id).awaits != "signal:end":
   const errors = [down, new Snooze({ delayMs: 0 }), down, down];
   const order = async (job) => {
     for (const _ of [1, 2]) {
-      await job.step("status", () => "new", { keep: true, repeats: true });
+      await job.step("status", () => "new", { keep: true });
       await job.waitFor("inbox", { repeats: true, timeoutMs: 0 });
       await job.sleep("pause", 0);
     }

@@ -44,9 +44,8 @@ test("a job with many checkpoints stays during short sleeps, until another job w
   let [attempts, turns] = [0, 0];
   await s.start(async (job) => {
     attempts++;
-    const repeat = (name, run) => job.step(name, run, { repeats: true });
-    await Promise.all(Array.from({ length: 100 }, () => repeat("fill", () => 0)));
-    while (!(await repeat("poll", () => ++turns && s.count("x")))) await job.sleep("pause", 120);
+    await Promise.all(Array.from({ length: 100 }, () => job.step("fill", () => 0)));
+    while (!(await job.step("poll", () => ++turns && s.count("x")))) await job.sleep("pause", 120);
   });
   await until(() => turns > 3);
   assert.equal(attempts, 1);
@@ -594,11 +593,6 @@ test("the handler of a dead letter cannot use the names of the dead job", async 
 
 const inStep = (call) => (job) => job.step("outer", () => call(job));
 const MISTAKES = {
-  'the name "pay" is used twice': async (job) => {
-    for (const row of [1, 2]) await job.step("pay", () => row);
-  },
-  'the name "pack" is used twice': (job) =>
-    Promise.all([1, 2].map((json) => sleep(json).then(() => job.spawn("pack", "a", { json })))),
   'the signal "a" is awaited twice': (job) => Promise.all([job.waitFor("a"), job.waitFor("a")]),
   'the mailbox "a" is awaited twice at the same time': async (job) => {
     for (;;) await Promise.race([job.waitFor("a", { repeats: true }), job.sleep("tick", 0)]);

@@ -68,9 +68,7 @@ test("a job for a unit test can have stored values and final failures", async ()
 test("a job for a unit test repeats a step that snoozes, but not endlessly", async () => {
   const job = makeJob({ json: 1 });
   const poll = (snoozes) =>
-    job.step("check", () => (snoozes-- > 0 ? new Snooze({ delayMs: 30_000 }) : "merged"), {
-      repeats: true,
-    });
+    job.step("check", () => (snoozes-- > 0 ? new Snooze({ delayMs: 30_000 }) : "merged"));
   const review = (snoozes) => Promise.race([poll(snoozes), job.sleep("deadline", 86_400_000)]);
   assert.deepEqual([await review(3), await review(Infinity)], ["merged", undefined]);
   await assert.rejects(poll(Infinity), Snooze);

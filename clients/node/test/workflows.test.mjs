@@ -118,7 +118,7 @@ test("a branch behind a busy limiter continues although another branch waits", a
 test("a name can repeat, and its values can be read", async (t) => {
   const s = new Scenario(t);
   await s.start(async (job) => {
-    const report = (status) => job.step("status", () => status, { keep: true, repeats: true });
+    const report = (status) => job.step("status", () => status, { keep: true });
     await Promise.all(["new", "paid"].map(report));
     await job.waitFor("go");
     await report("shipped");
@@ -368,7 +368,7 @@ test("wait returns the result of one child, and its timeout stays final", async 
   const s = new Scenario(t);
   await s.start(async (job) => {
     const slow = await job.spawn("pack", s.childTube, { json: "slow", delayMs: DAY_MS });
-    const fast = await job.spawn("pack", s.childTube, { json: "fast", repeats: true });
+    const fast = await job.spawn("pack", s.childTube, { json: "fast" });
     const first = await Promise.race([slow.wait(), fast.wait()]);
     const late = await slow.wait({ timeoutMs: 100 }).catch((error) => error instanceof TimedOut);
     await job.step("hurry", () => s.queue.kickJob(slow.id));

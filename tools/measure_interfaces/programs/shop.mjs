@@ -47,9 +47,7 @@ const functions = {
   startWorkers() {
     queue.work("orders", (job) => job.json.order.items.length);
     queue.work("steps", async (job) => {
-      for (const { json } of listJobs(job.json)) {
-        await job.step("count", () => json.order.items.length, { repeats: true });
-      }
+      for (const { json } of listJobs(job.json)) await job.step("count", () => json.order.items.length);
     });
   },
   runSteps: async (count) => queue.wait(await queue.put("steps", { json: count })),

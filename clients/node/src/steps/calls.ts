@@ -9,7 +9,7 @@ import { encodePolicy } from "../policies.js";
 import { type JobOptions, type Payload, toJob } from "../puts.js";
 import { DeadLetter, kindOf } from "../verdicts.js";
 import type { Key } from "./checkpoints.js";
-import type { Call, Operation, Repeatable, StepOptions, Wait } from "./operations.js";
+import type { Call, Operation, StepOptions, Wait } from "./operations.js";
 
 /** The type of a value after its conversion to JSON and back. A `Date` becomes a string. */
 export type Stored<T> = unknown extends T
@@ -57,7 +57,7 @@ export interface Child {
   wait<Result = unknown>(options?: ChildWaitOptions): Promise<Result>;
 }
 
-export type ChildOptions = Omit<JobOptions, "parent"> & Repeatable;
+export type ChildOptions = Omit<JobOptions, "parent">;
 
 /** The storage of a job's steps. Each value is JSON, or empty. */
 export interface Performer {
@@ -76,8 +76,7 @@ interface Scope {
   readonly signal?: AbortSignal | undefined;
 }
 
-const TRY_OPTIONS = ["maxAttempts", "backoff", "retryOn", "timeLimitMs"];
-const STEP_OPTIONS = [...TRY_OPTIONS, "repeats", "keep", "signal"];
+const STEP_OPTIONS = ["maxAttempts", "backoff", "retryOn", "timeLimitMs", "keep", "signal"];
 const scopes = new AsyncLocalStorage<Scope>();
 
 /** Return whether the caller is inside a step of any job. */
@@ -109,7 +108,7 @@ export class Calls {
       this.#check(name, () => checkStepOptions(options));
       const compute = async () => this.#encode(await run());
       if (this.#scope?.step) return decode(await compute()); // the outer step stores the outcome
-      const call = this.#toCall(this.#countWork(name, options), options);
+      const call = this.#toCall(this.#count(name), options);
       const scope = { owner: this, isCleanup: call.isCleanup, step: name };
       const inScope = (signal?: AbortSignal) => scopes.run({ signal, ...scope }, compute);
       return decode(await perform({ kind: "step", options, run: inScope, ...call }));
@@ -148,12 +147,9 @@ export class Calls {
   spawn(name: string, tube: string, options: Payload & ChildOptions): Promise<Child> {
     return this.#call(async (perform) => {
       this.#checkName("spawn", name);
-      const put = this.#check(name, () => {
-        const { repeats: _, ...job } = check.record("options", options);
-        return toJob(tube, job);
-      });
+      const put = this.#check(name, () => toJob(tube, options));
       if (put.parent) this.#reject(`the child "${name}" cannot have another parent`);
-      const key = this.#countWork(name, options);
+      const key = this.#count(name);
       const id = Number(await perform({ kind: "spawn", put, ...this.#toCall(key, {}) }));
       return {
         id,
@@ -235,19 +231,6 @@ export class Calls {
     const use = (this.#uses.get(name) ?? 0) + 1;
     this.#uses.set(name, use);
     return { name, use };
-  }
-
-  /**
-   * Count a step or a child. If its number were all that identifies it, a loop whose items differ
-   * between attempts would silently skip some of them, and branches could swap their results.
-   */
-  #countWork(name: string, { repeats }: Repeatable): Key {
-    const key = this.#count(name);
-    if (key.use === 1 || repeats) return key;
-    this.#reject(
-      `the name "${name}" is used twice; add the ID of its item to the name, or set the option ` +
-        "repeats if every attempt makes these calls for the same items in the same order",
-    );
   }
 
   #toCall({ name, use }: Key, { signal }: Withdrawable): Call {

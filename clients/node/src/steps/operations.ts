@@ -9,12 +9,7 @@ import { countTries, type Failure, type Retries, toFailure } from "./tries.js";
 /** More checkpoints than a job can have. */
 const MAX_CHECKPOINTS = 2 ** 20;
 
-export interface Repeatable {
-  /** Whether the name can be used again. Only the order of the calls then identifies a result. */
-  repeats?: boolean | undefined;
-}
-
-export interface StepOptions extends Retries, Repeatable {
+export interface StepOptions extends Retries {
   /** Return whether an error is worth another try. By default, every error is. */
   retryOn?: ((error: unknown) => boolean) | undefined;
   /** A try fails if it takes longer than this. Inside the step, `job.signal` is then aborted. */
