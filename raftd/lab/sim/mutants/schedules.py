@@ -15,6 +15,7 @@ _OUTAGES = Focus(
     {"max_fault_ms": 6_000, "tubes": 2},
 )
 _FULL_TUBE = _SCHEDULING._replace(policy="max_jobs")
+_THREE_TUBES = _SCHEDULING._replace(options={"tubes": 3})
 
 
 @mutant("unchanged schedule replaced", Schedules, "find_unchanged", focus=_SCHEDULING)
@@ -30,7 +31,7 @@ def _changed_schedule_starts_over(original: Any) -> Any:
 
 
 disable_rule("pause restarts an interval", "keeps_intervals", _SCHEDULING)
-disable_rule("schedule of another tube replaced", "protects_schedule_names", _SCHEDULING)
+disable_rule("schedule of another tube replaced", "protects_schedule_names", _THREE_TUBES)
 
 
 @mutant("completed schedule forgotten", Schedules, "complete", focus=_SCHEDULING)
