@@ -178,7 +178,7 @@ class CheckpointInfo(HasBody, msgspec.Struct, frozen=True):
     """A value that a job has stored `age` seconds ago, after a step of `duration` seconds.
 
     `name` has a prefix, such as `step:` or `signal:`. `size` is the size of the value in bytes. The
-    value, `body`, is empty once the job has ended.
+    value, `body`, is empty once the job has ended. Only typed tasks read `traits`.
     """
 
     name: str
@@ -186,6 +186,7 @@ class CheckpointInfo(HasBody, msgspec.Struct, frozen=True):
     duration: float
     size: int
     body: bytes
+    traits: bytes = b""
 
 
 class JobInfo(HasBody, msgspec.Struct, frozen=True):

@@ -198,7 +198,7 @@ MAX_HEADERS = 32
 MAX_HEADER_NAME_LENGTH = 128
 MAX_HEADERS_LENGTH = 4_096
 
-#: Maximum size in bytes of the traits of a job, which stay in memory.
+#: Maximum size in bytes of the traits of a job or a checkpoint, which stay in memory.
 MAX_TRAITS_BYTES = 64 << 10
 #: The size in bytes by which traits may exceed twice their job's body. Clients count only bodies
 #: when they confirm deliveries, and must do so before a node reaches `MAX_DELIVERED_BYTES`.

@@ -182,7 +182,7 @@ class CallCodec[R]:
         if value is None and converter.kind is NoneType:
             return b""
         try:
-            return converter.dump(value, "result")
+            return converter.encode(value, "result")[0]
         except Exception as error:  # a retry would only repeat the effects of the task
             try:
                 check_value(value)
@@ -208,7 +208,7 @@ class CallCodec[R]:
         if not body and self.has_result:
             raise ResultGone(f"{job} is done, but {end.error or 'its worker has sent no result'}")
         try:
-            return cast(R, self._converters["return"].load(body or b"null"))
+            return cast(R, self._converters["return"].decode(body or b"null"))
         except Exception as error:  # another version or language can have stored it
             problem = describe_without_input(error)
         raise ValueError(f"{job} is done, but its result is invalid: {problem}")

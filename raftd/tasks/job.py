@@ -6,8 +6,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal, overload
 
-from msgspec import Raw
-
 from raftd.client import (
     Duration,
     JobInfo,
@@ -21,7 +19,7 @@ from raftd.client import (
     internal,
 )
 from raftd.client.calls.attempts import current_attempt
-from raftd.client.calls.checkpoints import StepValuesFound, read_step
+from raftd.client.calls.checkpoints import StepValuesFound, read_step, send_signal
 from raftd.common.errors import reduce_error
 from raftd.tasks.clients import SharedClients
 from raftd.tasks.codec import CallCodec, describe_without_input
@@ -267,14 +265,14 @@ class TaskJob[R]:
         self, name: str, body: bytes, repeats: bool = False, key: Key | None = None
     ) -> bool:
         client, id = await self._clients.find_async(), self.id
-        send = partial(client.send_signal, name=name, json=Raw(body), repeats=repeats, key=key)
+        send = partial(send_signal, name=name, body=body, repeats=repeats, key=key)
         if not self._is_checked:
             self._check_task(await client.peek(id) or await client.wait(id, _OUTCOME_TIMEOUT_S))
         if self._unique is None or not repeats:
-            return await send(id)
+            return await internal.call_async(client, send(id))
         while True:  # the job may have continued in a successor
             with suppress(NotFound):
-                if await send(id):
+                if await internal.call_async(client, send(id)):
                     return True
             holder = await client.get_unique(self._tube, self._unique)
             if holder is None or holder.id <= id:
@@ -285,14 +283,14 @@ class TaskJob[R]:
         self, name: str, body: bytes, repeats: bool = False, key: Key | None = None
     ) -> bool:
         client, id = self._clients.find(), self.id
-        send = partial(client.send_signal, name=name, json=Raw(body), repeats=repeats, key=key)
+        send = partial(send_signal, name=name, body=body, repeats=repeats, key=key)
         if not self._is_checked:
             self._check_task(client.peek(id) or client.wait(id, _OUTCOME_TIMEOUT_S))
         if self._unique is None or not repeats:
-            return send(id)
+            return internal.call(client, send(id))
         while True:
             with suppress(NotFound):
-                if send(id):
+                if internal.call(client, send(id)):
                     return True
             holder = client.get_unique(self._tube, self._unique)
             if holder is None or holder.id <= id:

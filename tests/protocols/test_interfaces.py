@@ -104,6 +104,7 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "run_ms": ("add_checkpoint:run_s", _TASKS),
         "is_imported": (Absent("only `raftd import` writes to a buried job"),) * 2,
         "is_kept": ("add_checkpoint:is_kept", _TASKS),
+        "traits": (Absent("only the typed tasks of Python have them"),) * 2,
     },
     o.Signal: {
         "id": ("signal:id", "signal:id"),
@@ -112,6 +113,7 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "repeats": ("signal:repeats", "signal:repeats"),
         "key": ("signal:key", "signal:key"),
         "replaces": ("signal:replace", "signal:number"),
+        "traits": (Absent("only the typed tasks of Python have them"),) * 2,
     },
     o.Fail: {
         "jobs": ("fail:token", "work"),

@@ -31,7 +31,7 @@ def read(id: int, name: str, after: int, wait: float, follow: bool, cluster: Clu
     while True:
         values = cluster.client.read_step(id, name, after=after, timeout=None if follow else wait)
         for value in values:
-            click.echo(printable_json(Raw(value.rstrip().decode(errors="replace"))))
+            click.echo(printable_json(Raw(value.decode(errors="replace"))))
         if values.has_ended or not follow:
             return
         after = values.after

@@ -8,7 +8,6 @@ from raftd.cli.support.job_output import OUTCOME_TEXTS, print_body
 from raftd.client.errors import TimedOut
 from raftd.common.terminal.diagnostics import print_error
 from raftd.common.terminal.number_options import SECONDS
-from raftd.common.trailers import split_traits
 
 _EXIT_STATUSES = {"dead": 3, "cancelled": 4, "expired": 5, "removed": 6}
 _RESULT_GONE_STATUS = 7
@@ -59,6 +58,6 @@ def wait_for_result(cluster: ClusterClient, id: int, timeout_s: float | None) ->
         print_error(f"job {id} is done, but {result.error}")
         raise SystemExit(_RESULT_GONE_STATUS)
     if result.body:
-        print_body(split_traits(result.body)[0])
+        print_body(result.body)
     else:
         click.echo(f"job {id} is done, and has returned nothing", err=True)

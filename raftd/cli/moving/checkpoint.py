@@ -73,7 +73,8 @@ def to_checkpoints(job: JobLine, id: int) -> list[operations.Checkpoint]:
     now_ms, writes = round(time.time() * 1000), []
     for name, body in job.checkpoints.items():
         value = b"%d" % max(0, int(body) - now_ms) if parse(name).prefix == DEADLINE else body
-        check(write := operations.Checkpoint((id, 0), name, value, is_imported=True))
+        traits = job.checkpoint_traits.get(name, b"")
+        check(write := operations.Checkpoint((id, 0), name, value, is_imported=True, traits=traits))
         writes.append(write)
     return writes
 

@@ -10,6 +10,7 @@ from raftd.cli.moving.file_format import MAX_TIME_S, JobLine, TubeLine
 from raftd.cli.moving.tally import MoveTally
 from raftd.client import internal
 from raftd.client.blocking import Client
+from raftd.client.calls import arguments
 from raftd.client.calls.rights import read_rights
 from raftd.client.errors import NotFound
 from raftd.client.results import JobInfo, Stats
@@ -84,7 +85,7 @@ def _read_steps(client: Client, job: JobInfo) -> dict[str, bytes]:
     """Return the checkpoints of a job, with each deadline as a time. Raises NotFound."""
     steps = {}
     for stored in client.checkpoints(job.id) if job.checkpoints else ():
-        steps[stored.name] = stored.body
+        steps[stored.name] = arguments.with_traits(stored.body, stored.traits)
         if names.parse(stored.name).prefix == names.DEADLINE and stored.body.isdigit():
             stored_ms = round((time.time() - stored.age) * 1000)
             steps[stored.name] = b"%d" % (stored_ms + int(stored.body))
@@ -116,7 +117,11 @@ def _to_line(job: JobInfo, steps: dict[str, bytes], policy: PolicyDocument) -> J
     line = JobLine(job.tube, job.priority, job.ttr, base64=job.body, traits=job.traits)
     line.group, line.headers = job.group, job.headers or line.headers
     children, now = set(_list_open_children(steps)), datetime.now(UTC)
-    line.checkpoints = {name: value for name, value in steps.items() if name not in children}
+    for name, value in steps.items():
+        if name not in children:
+            line.checkpoints[name] = bytes(value)
+            if traits := arguments.traits(value):
+                line.checkpoint_traits[name] = traits
     must_wait = _is_waiting(job) or bool(children) or _would_start_early(job)
     line.buried = job.state == "buried" or must_wait
     # A job that waits between its steps runs at once, and then continues its wait.

@@ -68,6 +68,7 @@ class JobLine(Struct, forbid_unknown_fields=True, omit_defaults=True):
     ttl_s: Annotated[float, Meta(ge=0.001, le=MAX_TIME_S)] | None = None
     expires_at: Annotated[datetime, Meta(tz=True)] | None = None
     checkpoints: dict[str, bytes] = {}
+    checkpoint_traits: dict[str, bytes] = {}
 
     @property
     def data(self) -> bytes:

@@ -13,7 +13,6 @@ from raftd.cli.support.output import print_fields, printable_text, rename_fields
 from raftd.cli.support.times import UNITS_S, format_log_time, format_time
 from raftd.common.limits import ENDLESS_PAUSE_MS, MIN_ENDLESS_PAUSE_MS
 from raftd.common.reporting import format_command, format_exact_seconds
-from raftd.common.trailers import split_traits
 from raftd.protocol.schema.checkpoint_names import DEADLINE
 from raftd.protocol.schema.tube_purposes import find_purpose
 lazy from raftd.client import Children, JobInfo, Stats
@@ -162,9 +161,7 @@ def _print_record(job: JobInfo) -> None:
         "unique": job.unique,
         "group": job.group,
         "body": job.body.decode(errors="backslashreplace") + "…" * job.is_body_cut,
-        "result": split_traits(job.result or b"")[0][:_MAX_RESULT_BYTES].decode(
-            errors="backslashreplace"
-        ),
+        "result": (job.result or b"")[:_MAX_RESULT_BYTES].decode(errors="backslashreplace"),
     }
     print_fields({name: value for name, value in fields.items() if value})
 

@@ -214,9 +214,13 @@ class TaskBody(bytes):
     traits: bytes
 
     def __new__(cls, body: bytes, traits: bytes = b"") -> Self:
-        self = super().__new__(cls, body)
+        self = bytes.__new__(cls, body)
         self.traits = bytes(traits)
         return self
+
+
+def with_traits(body: bytes, traits: bytes) -> bytes:
+    return TaskBody(body, traits) if traits else body
 
 
 def traits(value: object) -> bytes:

@@ -3,6 +3,8 @@
 from collections.abc import Callable
 from math import ceil
 
+from msgspec.structs import replace
+
 from raftd.client.calls import arguments, jobs
 from raftd.client.calls.base import AwaitedJob, Call, Page
 from raftd.client.calls.tracing import trace_put
@@ -40,8 +42,9 @@ def write(
     Only the node validates a value's checkpoint, because its step has already checked the name.
     """
     child = None if successor is None else to_puts([successor])[0]
+    run_ms, traits = round(run_s * 1000), arguments.traits(body)
     checkpoint = operations.Checkpoint(
-        job, name, body, child, resets_attempts, round(run_s * 1000), is_kept=is_kept
+        job, name, bytes(body), child, resets_attempts, run_ms, False, is_kept, traits
     )
 
     def reject(reply: object) -> None:
@@ -80,7 +83,8 @@ def send_signal(
 ) -> Call[bool]:
     text = "" if key is None else arguments.key("key", key)
     name = arguments.text("name", name)
-    signal = operations.Signal(jobs.check_id(id), name, body, bool(repeats), text)
+    traits = arguments.traits(body)
+    signal = operations.Signal(jobs.check_id(id), name, bytes(body), bool(repeats), text, 0, traits)
     missing = f"job {id} does not exist, or has ended too long ago"
     return Call(signal, Checkpointed, lambda reply: reply.is_stored, _reject(signal, missing))
 
@@ -135,7 +139,7 @@ def ask_to_stay(job: operations.JobAndToken) -> Call[tuple[bool, int]]:
 
 def _convert(found: w.CheckpointInfo) -> CheckpointInfo:
     times_s = found.age_ms / 1000, found.run_ms / 1000
-    return CheckpointInfo(found.name, *times_s, found.size_bytes, found.body)
+    return CheckpointInfo(found.name, *times_s, found.size_bytes, found.body, found.traits)
 
 
 def read_step(job: int, name: str, after: int) -> Call[w.StepValuesFound]:
@@ -149,7 +153,8 @@ def read_step(job: int, name: str, after: int) -> Call[w.StepValuesFound]:
     def convert(reply: w.StepValuesFound) -> w.StepValuesFound:
         if reply.values is None:
             raise NotFound(f"job {job} does not exist, has ended too long ago, or may not be read")
-        return reply
+        values = map(arguments.with_traits, reply.values, reply.traits, strict=True)
+        return replace(reply, values=list(values))
 
     return Call(lambda id: w.StepValuesRequest(id, job, name, after), w.StepValuesFound, convert)
 

@@ -3,8 +3,6 @@
 The name of a checkpoint is one of these prefixes, followed by the name that the application has
 given to a step, a wait or a child. The prefix also has the number of a repeated name, and that of
 a try: `step#2:NAME`, `error#2/3:NAME`. The application's name can contain any character.
-
-White space can follow JSON and the id of a child (`raftd/common/trailers.py`).
 """
 
 import json

@@ -118,6 +118,8 @@ def downgrade[T](value: T, level: int) -> T:
     """
     if isinstance(value, list | tuple):
         return cast(T, [downgrade(item, level) for item in value])
+    if isinstance(value, dict):
+        return cast(T, {key: downgrade(item, level) for key, item in value.items()})
     if not isinstance(value, Struct) or _find_max_level(type(value)) <= level:
         return value
     config = value.__struct_config__

@@ -337,13 +337,15 @@ _CheckpointName = Annotated[str, ValuesSince(13, checkpoint_names.is_new)]
 class Checkpoint(_Operation, frozen=True, tag=32):
     """Store `body` under `name` with a reserved job, unless the job already has that name.
 
-    With `child`, that job is put as a child, and its id is stored before `body`. `run_ms` is
+    With `child`, that job is put as a child, and its id is stored instead of `body`. `run_ms` is
     the duration of the step. With `resets_attempts`, a new checkpoint gives the job new attempts.
 
     With `is_imported`, the job must instead be buried and never have been reserved. The user needs
     the right `manage`, and the token is ignored.
 
     With `is_kept`, the last value of the step's name stays with the job's result.
+
+    Nodes only store and return `traits`, as for a put, and ignore it when they compare two values.
     """
 
     since = 12
@@ -356,6 +358,7 @@ class Checkpoint(_Operation, frozen=True, tag=32):
     run_ms: int = 0
     is_imported: Annotated[bool, Since(13)] = False
     is_kept: Annotated[bool, Since(13)] = False
+    traits: Annotated[bytes, Since(13, is_optional=True)] = b""
 
 
 class Signal(_Operation, frozen=True, tag=33):
@@ -365,7 +368,7 @@ class Signal(_Operation, frozen=True, tag=33):
     with a recently used `key` is not stored again, even in a successor of the job.
 
     `replaces` is the number of a stored value, from 1, whose place `body` takes. The job must be
-    dead or buried, and the user needs the right `manage`.
+    dead or buried, and the user needs the right `manage`. `traits` is as for a checkpoint.
     """
 
     since = 12
@@ -376,6 +379,7 @@ class Signal(_Operation, frozen=True, tag=33):
     repeats: Annotated[bool, Since(13)] = False
     key: Annotated[str, Since(13)] = ""
     replaces: Annotated[int, Since(13)] = 0
+    traits: Annotated[bytes, Since(13, is_optional=True)] = b""
 
 
 class Wakeup(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):

@@ -332,12 +332,8 @@ def _to_replacement(signal: TimelineRow) -> list[str]:
 
 
 def _to_excerpt(checkpoint: CheckpointInfo) -> str:
-    """Return the start of a value, without its trailer."""
-    body = checkpoint.body
-    value = body.rstrip()
-    has_trailer = b"\t" in body[len(value) :]
-    is_cut = 0 < len(body) < checkpoint.size_bytes and not has_trailer
-    return value.decode(errors="ignore") + "…" * is_cut
+    is_cut = 0 < len(checkpoint.body) < checkpoint.size_bytes
+    return checkpoint.body.decode(errors="ignore") + "…" * is_cut
 
 
 def _to_error(value: str) -> str:

@@ -291,10 +291,10 @@ def _find_checks(
 
     def find_check(name: str) -> _Check | None:
         # The decoder validates booleans and literals. Bodies and results have configurable limits,
-        # and those of traits and of a list of results depend on other fields.
+        # and those of a put's traits and of a list of results depend on other fields.
         is_decoded = hints[name] in (bool, bool | None) or get_origin(hints[name]) is Literal
         if is_decoded or name in ("body", "result", "results", "traits"):
-            return None
+            return _SPECIAL_CHECKS.get((kind, name))
         return _SPECIAL_CHECKS.get((kind, name)) or _CHECKS[name]
 
     checks = [(index, field.name, find_check(field.name)) for index, field in enumerate(fields)]
@@ -496,8 +496,10 @@ _SPECIAL_CHECKS: dict[tuple[type, str], _Check] = {
     (operations.DeleteAndPut, "job"): _check_job_id,
     (operations.Checkpoint, "job"): _check_job_id,
     (operations.Checkpoint, "name"): _check_checkpoint_name,
+    (operations.Checkpoint, "traits"): _max_length(MAX_TRAITS_BYTES, "bytes"),
     (operations.Wakeup, "name"): _check_checkpoint_name,
     (operations.Signal, "name"): _check_step_name,
+    (operations.Signal, "traits"): _max_length(MAX_TRAITS_BYTES, "bytes"),
     (operations.Signal, "replaces"): _up_to(_MAX_SIGNALS),
     (operations.Reserve, "count"): partial(_check_count, maximum=MAX_JOBS_PER_RESERVE),
     (operations.Subscribe, "tubes"): _list_of(_check_tube, MAX_SUBSCRIBED_TUBES),

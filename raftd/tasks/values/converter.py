@@ -10,7 +10,7 @@ from typing import Any, get_args, get_origin
 
 import msgspec
 
-from raftd.common import trailers
+from raftd.client.calls.arguments import TaskBody
 from raftd.common.json_values import describe_loss, dump_model, is_model, list_parts
 from raftd.tasks.values import hints, traits
 from raftd.tasks.values.changes import Change, find_comparison
@@ -18,7 +18,8 @@ from raftd.tasks.values.extra_types import USE_AN_ID, from_basic, to_basic, to_p
 from raftd.tasks.values.hints import NoJsonForm, list_field_types, needs_pydantic
 from raftd.tasks.values.models import create_model_functions
 
-_LINE_FEED = ord("\n")
+#: The beginning of traits that have only checksums. Most steps need not decode them.
+_WITHOUT_VALUE = b'{"checksums"'
 
 
 class Converter:
@@ -62,18 +63,16 @@ class Converter:
             raise ValueError(f"{problem}: {errors[0]}; convert it first, or correct the annotation")
         raise errors[0]
 
-    def dump(self, value: object, name: str, checksums: bytes = b"") -> bytes:
-        """Do the same as `encode`, but append the traits to the JSON, behind `checksums`."""
+    def dump(self, value: object, name: str, checksums: Sequence[int] = ()) -> bytes:
+        """Return the JSON of a checkpoint. It carries the traits of the value, and `checksums`."""
         data, found = self.encode(value, name)
-        if not found:
-            return data + checksums
-        return data + checksums + trailers.encode_traits(traits.encode({"": found}))
+        return traits.attach(data, checksums, found)
 
     def load(self, body: bytes) -> Any:
-        """Do the same as `decode`, and restore the traits that `dump` has appended."""
+        """Do the same as `decode`, and restore the traits that the checkpoint carries."""
         value = self.decode(body)
-        if _LINE_FEED in body and (found := trailers.split_traits(body)[1]):
-            return traits.restore_arguments({"": value}, found)[""]
+        if type(body) is TaskBody and not body.traits.startswith(_WITHOUT_VALUE):
+            return traits.restore(value, traits.decode(body.traits).get("value"))
         return value
 
     def _explain(self, value: object, name: str) -> None:

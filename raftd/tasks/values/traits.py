@@ -8,12 +8,13 @@ JSON omits them, so they travel beside the body, as a tree with only the parts t
   mapping are its pairs.
 
 The tree of a call is a JSON object with the traits of its arguments, compressed if it is large.
+That of a checkpoint has the traits of its `value`, and the `checksums` of a step's or child's call.
 Workers of later versions read this format. They skip traits that no longer fit the annotation.
 """
 
 import re
 import zlib
-from collections.abc import Iterator, Mapping, MutableMapping, Set
+from collections.abc import Iterator, Mapping, MutableMapping, Sequence, Set
 from datetime import datetime, time
 from functools import lru_cache
 from itertools import groupby
@@ -22,6 +23,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
+from raftd.client.calls.arguments import TaskBody
 from raftd.common.json_values import is_model, list_field_names
 from raftd.common.limits import FREE_TRAITS_BYTES
 from raftd.tasks.values.extra_types import has_items
@@ -65,8 +67,19 @@ def encode(traits: dict[str, Any]) -> bytes:
     return data if len(data) <= FREE_TRAITS_BYTES else zlib.compress(data)
 
 
+def attach(body: bytes, checksums: Sequence[int], value: Any = None) -> bytes:
+    """Return the body of a checkpoint with `checksums` and with the traits of its `value`."""
+    if value:
+        return TaskBody(body, encode({"value": value, "checksums": checksums}))
+    return TaskBody(body, msgspec.json.encode({"checksums": checksums})) if checksums else body
+
+
+def decode(data: bytes) -> Any:
+    return msgspec.json.decode(data if data.startswith(b"{") else zlib.decompress(data))
+
+
 def restore_arguments(values: dict[str, Any], data: bytes) -> dict[str, Any]:
-    traits = msgspec.json.decode(data if data.startswith(b"{") else zlib.decompress(data))
+    traits = decode(data)
     return {name: restore(value, traits.get(name)) for name, value in values.items()}
 
 

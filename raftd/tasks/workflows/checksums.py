@@ -4,56 +4,58 @@ Arguments can be any objects, so a checksum covers only their *keys*: simple val
 first keys in a sequence or a record. It has 16 bits, and so reveals little about a secret.
 """
 
-import dis
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import date
 from decimal import Decimal
 from enum import Enum
-from functools import lru_cache, partial
+from functools import partial
 from itertools import islice
 from pathlib import PurePath
-from types import CodeType, FunctionType
+from types import MethodType
 from typing import Any
 from uuid import UUID
 from zlib import crc32
 
+from raftd.client.calls.arguments import TaskBody
 from raftd.common.json_values import is_model, list_field_names
-from raftd.common.trailers import encode_checksum
+from raftd.tasks.values import traits
 
-_SIMPLE = str, int, float, bytes, UUID, date, Decimal, Enum, PurePath
+_SIMPLE = int, str, float, bytes, UUID, date, Decimal, Enum, PurePath
 #: The limits for one argument. A growing list must not make each replay slower.
 _MAX_KEYS = 8
 _MAX_DEPTH = 2
+#: The limit for one call, which keeps its traits small.
+_MAX_CHECKSUMS = 256
 
 
 def compute_checksums(
     function: Callable[..., object] | None, args: Iterable[object], kwargs: Mapping[str, object]
-) -> bytes:
-    """Return the checksums of a call, in the form of a trailer."""
-    checksums = b""
+) -> list[int]:
+    """Return the checksums of the arguments, with those of a partial and the object of a method."""
+    checksums = []
     for value in (*args, *kwargs.values()) if kwargs else args:
         if isinstance(value, _SIMPLE):
-            checksums += _to_checksum(value)
+            checksums.append(_to_checksum(value))
         else:
-            checksums += _describe(value, _MAX_DEPTH)
+            checksums += map(_to_checksum, islice(_list_keys(value, _MAX_DEPTH), _MAX_KEYS))
     if isinstance(function, partial):
-        return checksums + compute_checksums(function.func, function.args, function.keywords)
-    if not isinstance(function, FunctionType):
-        return checksums + _describe(getattr(function, "__self__", None), 0)
-    if "<locals>" in function.__qualname__ and not hasattr(function, "__wrapped__"):
-        # A function can change the contents of the objects that it has captured.
-        checksums += b"".join(_describe(value, 0) for value in _list_captured(function))
-    return checksums
+        checksums += compute_checksums(function.func, function.args, function.keywords)
+    elif isinstance(function, MethodType):  # it can change the fields of its object
+        checksums += map(_to_checksum, _list_keys(function.__self__, 0))
+    return checksums[:_MAX_CHECKSUMS]
 
 
-def _describe(value: object, depth: int) -> bytes:
-    return b"".join(map(_to_checksum, islice(_list_keys(value, depth), _MAX_KEYS)))
+def has_other_checksums(body: bytes, checksums: Sequence[int]) -> bool:
+    """Return whether a checkpoint has a checksum that is not in `checksums`."""
+    stored = traits.decode(body.traits).get("checksums", ()) if type(body) is TaskBody else ()
+    return not set(stored).issubset(checksums)
 
 
-def _to_checksum(key: object) -> bytes:
-    data = key if isinstance(key, bytes) else str(key).encode("utf-8", "ignore")
-    return encode_checksum(crc32(data))
+def _to_checksum(key: object) -> int:
+    if isinstance(key, int):  # `str` rejects very large numbers
+        key = b"%x" % key
+    return crc32(key if isinstance(key, bytes) else str(key).encode("utf-8", "ignore")) & 0xFFFF
 
 
 def _list_keys(value: Any, depth: int) -> Iterator[object]:
@@ -79,18 +81,3 @@ def _list_parts(value: Any) -> Iterable[object]:
         return value.values()
     names = type(value).model_fields if is_model(value) else list_field_names(type(value))
     return (getattr(value, name, None) for name in names or ())
-
-
-def _list_captured(function: FunctionType) -> Iterator[object]:
-    """Yield the defaults of a local function, and the outer variables that it only reads."""
-    yield from function.__defaults__ or ()
-    code = function.__code__
-    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-        if name not in _list_assigned(code):
-            with suppress(ValueError):  # it has no value yet
-                yield cell.cell_contents
-
-
-@lru_cache
-def _list_assigned(code: CodeType) -> set[str]:
-    return {each.argval for each in dis.get_instructions(code) if each.opname == "STORE_DEREF"}

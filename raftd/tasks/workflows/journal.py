@@ -4,7 +4,7 @@ This module has no I/O and no clock.
 """
 
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum, auto
 from heapq import heappop, heappush
@@ -16,6 +16,7 @@ import msgspec
 
 from raftd.client import JobResult
 from raftd.client.internal import checkpoint_names as names
+from raftd.tasks.values import traits
 
 Kind = Literal["step", "spawn", "wait", "result", "end"]
 
@@ -71,8 +72,8 @@ class Operation(msgspec.Struct, eq=False):
     kind: Kind
     name: str
     use: int = 1
-    #: The trailer that identifies the arguments of a step or a child.
-    checksums: bytes = b""
+    #: The checksums of the arguments of a step or a child.
+    checksums: Sequence[int] = ()
     #: The checkpoints that end it, and the one with which it has returned. For a step or a result,
     #: the first has its value, and the second its failure.
     keys: tuple[str, ...] = ()
@@ -408,7 +409,7 @@ class AttemptJournal:
             assert value is not None
             key = operation.keys[1]
             body = msgspec.json.encode(msgspec.structs.replace(value, after=len(self.stored)))
-            body += operation.checksums
+            body = traits.attach(body, operation.checksums)
         self.unsaved.setdefault(key, body)
         return self._return(operation, key)
 

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 
@@ -19,7 +19,7 @@ from raftd.client import (
     TooLarge,
     internal,
 )
-from raftd.client.calls import checkpoints, jobs, tubes
+from raftd.client.calls import arguments, checkpoints, jobs, tubes
 from raftd.client.calls.attempts import RequestWait, TaskAttempt, current_attempt
 from raftd.client.calls.base import Call
 from raftd.client.errors import CONNECTION_ERRORS, NO_ROOM_ERRORS
@@ -27,6 +27,7 @@ from raftd.client.internal import checkpoint_names as names
 from raftd.client.internal import policy_document
 from raftd.common.reporting import printable
 from raftd.tasks.middleware import RunningJob
+from raftd.tasks.values import traits
 from raftd.tasks.workflows.journal import AttemptJournal
 from raftd.work import DeadLetter, Snooze
 from raftd.work.options import log
@@ -103,7 +104,8 @@ class JournalStore:
             while (first := after) is not None:
                 page, after = await self._send(checkpoints.read(self.job.id, first))
                 for position, each in enumerate(page, first):
-                    self._journal.add(position, each.name, each.body, self._now() - each.age)
+                    body = arguments.with_traits(each.body, each.traits)
+                    self._journal.add(position, each.name, body, self._now() - each.age)
 
     async def ask_to_stay(self) -> bool:
         """Return whether the job may stay reserved during a short wait, and read its signals."""
@@ -139,9 +141,9 @@ class JournalStore:
             await self.save_unsaved()
         await self._write(key, value, run_s, is_kept)
 
-    async def save_child(self, key: str, child: Successor, checksums: bytes) -> None:
+    async def save_child(self, key: str, child: Successor, checksums: Sequence[int]) -> None:
         """Put a child, and store its id and `checksums`. This does not wait for room."""
-        await self._write(key, checksums, child=child)
+        await self._write(key, traits.attach(b"", checksums), child=child)
 
     def save_in_background(self, key: str, value: bytes) -> None:
         """Send a checkpoint from any thread, ahead of the attempt's outcome."""
@@ -188,8 +190,9 @@ class JournalStore:
             if type(error) in (Refused, TooLarge):  # no attempt could store it
                 raise DeadLetter(str(error)) from None
             raise
-        body = value if child is None else b"%d" % reply.child + value
-        if not self._written(key, body, reply):
+        if child is not None:
+            value = arguments.with_traits(b"%d" % reply.child, arguments.traits(value))
+        if not self._written(key, value, reply):
             await self.load(unless_stored=key)
 
     def _written(self, key: str, body: bytes, reply: checkpoints.Checkpointed) -> bool:

@@ -15,13 +15,13 @@ from raftd.client import JobResult, RaftdError, Successor, TimedOut
 from raftd.client.calls import checkpoints
 from raftd.client.errors import NO_ROOM_ERRORS, describe_error
 from raftd.client.internal import checkpoint_names as names
-from raftd.common import trailers
 from raftd.common.limits import MAX_ERROR_LENGTH
 from raftd.common.reporting import format_exact_seconds
 from raftd.tasks.context_variables import reset_variable
 from raftd.tasks.middleware import RunningJob
 from raftd.tasks.workflows import ending
 from raftd.tasks.workflows.branches import Branches, scope
+from raftd.tasks.workflows.checksums import has_other_checksums
 from raftd.tasks.workflows.errors import Cancelled, Halted, InvalidSignal, StepFailed
 from raftd.tasks.workflows.journal import (
     AttemptJournal,
@@ -170,16 +170,14 @@ class Workflow:
 
     # -- operations -------------------------------------------------------------------------------
 
-    def open(
-        self, kind: Kind, name: str, use: int = 0, is_exclusive: bool = True, checksums: bytes = b""
-    ) -> Operation:
+    def open(self, kind: Kind, name: str, use: int = 0, is_exclusive: bool = True) -> Operation:
         """Return the operation for a call. Without `use`, count the name.
 
         With `is_exclusive`, concurrent branches cannot share the name.
         """
         if is_exclusive and not self._turns.may_use(name):
             self.reject("", _CONCURRENT_NAME.format(name))
-        operation = Operation(kind, name, use or self._journal.claim(name), checksums)
+        operation = Operation(kind, name, use or self._journal.claim(name))
         if name in self._changed_names and operation.has_effect:
             self.reject("", _OTHER_ARGUMENTS.format(name, 1))
         if (name, operation.use) in self._journal.inherited:
@@ -198,6 +196,7 @@ class Workflow:
 
     async def _perform(self, operation: Operation, work: Callable[[], Awaitable[None]]) -> bytes:
         """Return the checkpoint that ends an operation. Call `work` whenever it has a turn."""
+        is_replayed = True
         try:
             while True:
                 if self._store.is_stopped:
@@ -206,6 +205,7 @@ class Workflow:
                 await self._turns.take(operation)
                 if operation.state is State.RETURNED:
                     break
+                is_replayed = False
                 await self._work(operation, work)
             if operation.key == names.CANCEL:
                 self._has_raised_cancelled = True
@@ -215,16 +215,12 @@ class Workflow:
             raise
         self._turns.leave(operation, None)
         body = self._journal.find(operation.key) or b""
-        if not body.endswith(operation.checksums):
-            self._check_arguments(operation, body)
-        return body
-
-    def _check_arguments(self, operation: Operation, body: bytes) -> None:
-        """Reject the outcome of another call, once it is known that the name repeats."""
-        if not trailers.has_checksums(operation.checksums, body):
+        # The outcome of another call is a mistake once it is known that the name repeats.
+        if is_replayed and operation.checksums and has_other_checksums(body, operation.checksums):
             if self._journal.is_repeated(operation.name):
                 self.reject("", _OTHER_ARGUMENTS.format(operation.name, operation.use))
             self._changed_names.add(operation.name)
+        return body
 
     async def _work(self, operation: Operation, work: Callable[[], Awaitable[None]]) -> None:
         if pause := self._store.find_pause(needs_room=operation.has_effect):

@@ -10,7 +10,6 @@ from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
 import pytest
-from msgspec import Raw
 from pydantic import BaseModel
 
 from raftd.tasks import Cancelled, Signal, StepFailed, sleep, step_sync
@@ -223,10 +222,9 @@ CALLS = {
     "record": lambda item: (print, [Line(7, item)], {}),
     "model": lambda item: (print, [Patch(email=item)], {}),
     "batch": lambda item: (print, [[Row(id=item)]], {}),
+    "large number": lambda item: (print, [ord(item) * 10**5000], {}),
     "partial": lambda item: (partial(print, item), [object()], {}),
     "method": lambda item: (Row(id=item).pay, (), {}),
-    "closure": lambda item: (lambda: item, (), {}),
-    "default": lambda item: (lambda item=item: item, (), {}),
 }
 
 
@@ -236,15 +234,10 @@ def test_checksums_depend_on_the_item_alone(form):
     assert first == again != other
 
 
-def test_checksums_omit_what_the_function_changes():
-    runs, seen = 0, []
-
-    def act():
-        nonlocal runs
-        seen.append(runs := runs + 1)
-
-    act()
-    assert compute_checksums(act, (), {}) == compute_checksums(seen.append, (), {}) == b""
+def test_checksums_omit_what_the_function_can_change():
+    seen = ["a"]
+    for function in (lambda: seen, seen.append, Row(runs=1).pay):
+        assert compute_checksums(function, (), {}) == []
 
 
 # -- signals that are not read ------------------------------------------------------------------
@@ -317,32 +310,24 @@ def load_edit(version: int = 1) -> Edit:
     return EDIT
 
 
-def test_signals_and_results_keep_their_unset_fields_and_zones(app, queue):
-    seen, edit, load = [], Signal("edit", Edit), app.task(load_edit)
+def test_signals_and_steps_keep_their_unset_fields_and_zones(app, queue):
+    seen, edit = [], Signal("edit", Edit)
 
     @app.task
-    def apply() -> Edit:
-        seen[:] = step_sync("load", load_edit, 2), load.spawn_sync("child").result_sync()
+    def apply() -> None:
+        seen.append(step_sync.using(keep=True)("load", load_edit, 2))
         seen.append(edit.wait_sync())
-        return EDIT
 
     job = apply.put_sync()
     run(app)
-    values = job.read_sync("load", Edit)
-    assert next(queue.checkpoints(job.id)).json[0] == {"name": "Ann", "email": None}
+    seen += job.read_sync("load", Edit)
+    [body] = queue.read_step(job.id, "load")
+    assert body == b'[{"name":"Ann","email":null},"2027-03-20T09:00:00+01:00"]'
     edit.send_sync(job, EDIT)
     run(app)
-    found = [
-        (patch.model_fields_set, at.tzinfo) for patch, at in (*seen, *values, job.result_sync())
-    ]
+    seen += job.read_sync("load", Edit)
+    found = [(patch.model_fields_set, at.tzinfo) for patch, at in seen]
     assert found == [({"name"}, EDIT[1].tzinfo)] * 5
-
-
-@pytest.mark.parametrize("end", ["\n", "\r\n", " ", "\n" + " " * 16, "\n\t\t"])
-def test_white_space_of_another_sender_is_no_trailer(app, queue, end):
-    job = app.task(name="order")(lambda: payment.wait_sync()).put_sync()
-    queue.send_signal(job.id, "payment", json=Raw(f"7{end}"))
-    assert (run(app), job.result_sync(0)) == (["done"], 7)
 
 
 class Login(BaseModel):

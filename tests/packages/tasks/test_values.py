@@ -410,7 +410,7 @@ def test_items_that_a_validator_would_remove_are_rejected():
 
 def test_generator_is_a_result_if_the_annotation_reads_it():
     task, _ = declare(Iterable[Cash])
-    assert task._codec.encode_result(Cash() for _ in range(1)).rstrip() == b'[{"kind":"cash"}]'
+    assert task._codec.encode_result(Cash() for _ in range(1)) == b'[{"kind":"cash"}]'
 
 
 class Line(BaseModel):

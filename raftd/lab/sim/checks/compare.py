@@ -373,8 +373,8 @@ def _describe_attempt(machine: StateMachine, job: Job) -> list[Any]:
 def _describe_journal(machine: StateMachine, job: Job) -> list[Any]:
     journals = machine.workflows.journals
     journal = journals.get(job.id) or Journal()
-    checkpoints = [(name, *checkpoint) for name, checkpoint in journal.checkpoints.items()]
-    return [checkpoints, journal.awaits, bool(journals.find_awaited(job))]
+    rows = [(name, *msgspec.structs.astuple(row)) for name, row in journal.checkpoints.items()]
+    return [rows, journal.awaits, bool(journals.find_awaited(job))]
 
 
 def _has_holder(machine: StateMachine, job: Job) -> bool:

@@ -30,7 +30,7 @@ def check_memory(machine: StateMachine, stored_before_bytes: int, data: bytes) -
     for journal in machine.workflows.journals.values():  # nor for a job's wait, deaths and kicks
         exempt_bytes += sizes.JOURNAL + sizes.text_bytes(journal.awaits) if journal.awaits else 0
         events = (item for item in journal.checkpoints.items() if item[0].startswith(_EVENTS))
-        exempt_bytes += sum(measure_checkpoint(name, stored.body) for name, stored in events)
+        exempt_bytes += sum(measure_checkpoint(name, stored.size_bytes) for name, stored in events)
     max_bytes = space.memory_base_bytes + 5 * limit_bytes // 16 + exempt_bytes
     if usage.stored_bytes > max(max_bytes, stored_before_bytes):
         commands = getattr(c.decode_payload(data), "commands", ())

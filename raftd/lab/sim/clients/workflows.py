@@ -100,11 +100,7 @@ def choose_checkpoint_operation(
         case "child":
             put = _choose_put(random, tubes, (CHILD + name).encode())
             return o.Checkpoint(
-                job,
-                CHILD + name,
-                b" " * len(body),
-                replace(put, jobs=put.jobs[:1]),
-                resets_attempts,
+                job, CHILD + name, b"", replace(put, jobs=put.jobs[:1]), resets_attempts
             )
     prefix, seen = random.choice((SIGNAL, RESULT)), random.choice((0, 1, 2, 3, 10))
     delay_ms = random.choice((700, 8_000, ENDLESS_PAUSE_MS))
@@ -143,27 +139,28 @@ def choose_mailbox_operations(
     ends: tuple[list[o.ConnectionOperation], ...] = (
         *[succeed] * 3,
         *[finish] * 2,
-        [o.DeadLetter([job]), o.Signal(held.id, name, b"fixed", replaces=1)],
+        [o.DeadLetter([job]), o.Signal(held.id, name, b"fixed", replaces=1, traits=b"t")],
         [],
     )
     return [
         *(_choose_signal(random, held.id, name, body) for _ in range(random.randrange(3))),
-        o.Checkpoint(job, step, body, is_kept=random.random() < 0.7),
+        o.Checkpoint(job, step, body, is_kept=random.random() < 0.7, traits=body[:2]),
         *random.choice(ends),
     ]
 
 
 def _choose_signal(random: Random, id: int, name: str, body: bytes) -> o.Signal:
     key = random.choice(("", "x", "y"))
-    return o.Signal(
-        id, name, random.choice((key.encode() or body, body)), random.random() < 0.8, key
-    )
+    value = random.choice((key.encode() or body, body))
+    return o.Signal(id, name, value, random.random() < 0.8, key, traits=body[:1])
 
 
 def vary_checkpoint_operation(
     random: Random, operation: o.ConnectionOperation, ids: Sequence[int]
 ) -> o.ConnectionOperation:
     """Return `operation`, or a race, a failed try, a kick or a cancellation in its place."""
+    if isinstance(operation, o.Checkpoint | o.Signal):
+        operation = replace(operation, traits=b"t" * (len(operation.body) % 3))
     if random.random() < 0.12:
         return random.choice((o.CancelJobs, o.KickJobs))([random.choice(ids or [0])])
     if isinstance(operation, o.Checkpoint) and operation.is_imported:

@@ -178,7 +178,7 @@ def to_slot(name: str, number: int) -> str:
 def find_unread(job: dict[str, Any], read: dict[str, int]) -> dict[str, str]:
     """Return the checkpoints of the signals that a job has not read, with their names."""
     unread = {}
-    for slot, (_, _, body) in job["checkpoints"].items():
+    for slot, (_, _, body, _) in job["checkpoints"].items():
         kind, _, name = slot.partition(":")
         kind, _, number = kind.partition("#")
         is_value = (
@@ -192,8 +192,8 @@ def find_unread(job: dict[str, Any], read: dict[str, int]) -> dict[str, str]:
 def find_inheritance(job: dict[str, Any], read: dict[str, int]) -> dict[str, list[Any]]:
     """Return the checkpoints that the successor with the job's unique key receives."""
     inherited = {
-        name: [time_ms, run_ms, body or b"%d" % job["id"]]
-        for name, (time_ms, run_ms, body) in job["checkpoints"].items()
+        name: [time_ms, run_ms, body or b"%d" % job["id"], traits]
+        for name, (time_ms, run_ms, body, traits) in job["checkpoints"].items()
         if name.startswith("mailbox:")
     }
     for slot, name in find_unread(job, read).items():

@@ -98,7 +98,7 @@ def job_removed(model: Model, job: Job, outcome: str | None) -> None:
         worker=tracking.find_worker(model, job) if is_done else last_worker,
         checkpoints=[
             ["unread" + name[6:] if name in unread else name, time_ms, run_ms, len(body)]
-            for name, (time_ms, run_ms, body) in job["checkpoints"].items()
+            for name, (time_ms, run_ms, body, _) in job["checkpoints"].items()
         ][-_MAX_CHECKPOINTS:],
         ancestors=job["ancestors"],
     )

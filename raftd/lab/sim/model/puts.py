@@ -421,7 +421,7 @@ def delete_and_put(
     inherited = {}
     if heir and read is not None:
         inherited, read = dependencies.find_inheritance(job, read), None
-    cost.memory += sum(sizes.checkpoint_bytes(name, row[2]) for name, row in inherited.items())
+    cost.memory += sizes.checkpoints_bytes(inherited)
     cost.memory += sizes.JOURNAL_BYTES * bool(inherited)
     for put in puts:
         cost.add_put(model, put, [put.tube])

@@ -190,7 +190,7 @@ class Model:
         #: The `tube`, `key`, `retain` and `until` of lasting keys, by job id.
         self.lasting: dict[int, dict[str, Any]] = {}
         #: The kept steps of a result in `finished`, and whether it is never evicted.
-        self.result_extras: dict[int, tuple[dict[str, tuple[int, bytes]], bool, list[Any]]] = {}
+        self.result_extras: dict[int, tuple[dict[str, Any], bool, list[Any]]] = {}
         #: Results of finished jobs: tube, failed attempts, time, expiry, result, owner and parent.
         self.finished: dict[int, tuple[str, int, int, int, bytes, str, int]] = {}
         #: The parent, or 0, of each result that only the default has kept. It is not pinned.

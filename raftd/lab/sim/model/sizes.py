@@ -60,15 +60,15 @@ def checkpoint_bytes(name: str, body: bytes) -> int:
     return 290 + text_bytes(name) + len(body)
 
 
-def checkpoints_bytes(job: Job) -> int:
-    return sum(checkpoint_bytes(name, body) for name, (*_, body) in job["checkpoints"].items())
+def checkpoints_bytes(checkpoints: dict[str, Any]) -> int:
+    return sum(checkpoint_bytes(name, row[2] + row[3]) for name, row in checkpoints.items())
 
 
 def journal_bytes(job: Job) -> int:
     """Return the memory of the job's checkpoints and its last wait, or 0 if it has neither."""
     if not job["checkpoints"] and not job["awaits"]:
         return 0
-    return JOURNAL_BYTES + text_bytes(job["awaits"]) + checkpoints_bytes(job)
+    return JOURNAL_BYTES + text_bytes(job["awaits"]) + checkpoints_bytes(job["checkpoints"])
 
 
 def count_error_bytes(errors: dict[int, str]) -> int:
@@ -97,7 +97,7 @@ def extras_bytes(model: Model, id: int) -> int:
         return 0
     steps, is_lasting, lineage = model.result_extras[id]
     size = (380 if steps or is_lasting else 150) + lineage_bytes(lineage)
-    return size + sum(170 + text_bytes(name) + len(body) for name, (_, body) in steps.items())
+    return size + sum(170 + text_bytes(name) + len(row[1] + row[2]) for name, row in steps.items())
 
 
 def is_lasting_result(model: Model, id: int) -> bool:

@@ -169,7 +169,7 @@ def append_checkpoint(model: Model, job: Job, kind: str, body: bytes = b"") -> N
     names = (f"{kind}#{number}:" if number > 1 else f"{kind}:" for number in itertools.count(1))
     if _has_begun(model, job):
         name = next(name for name in names if name not in job["checkpoints"])
-        job["checkpoints"][name] = [model.now_ms, 0, body]
+        job["checkpoints"][name] = [model.now_ms, 0, body, b""]
 
 
 def needs_cleanup(job: Job) -> bool:
@@ -183,7 +183,7 @@ def must_clean_up(model: Model, job: Job) -> bool:
 def _has_handler_begun(job: Job) -> bool:
     """Return whether a dead letter has a checkpoint of the task of its dead letter tube."""
     kinds: list[str] = []
-    for name, (time_ms, _, body) in job["checkpoints"].items():
+    for name, (time_ms, _, body, _) in job["checkpoints"].items():
         kind = name.partition(":")[0].partition("#")[0]
         if (kind, body) == ("death", job["origin"].encode()):
             kinds.clear()

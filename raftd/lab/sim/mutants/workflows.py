@@ -260,7 +260,7 @@ def _later_write_changes_a_checkpoint(original: Any) -> Any:
     def checkpoint(original: Any, queue: Queue, session: Any, write: o.Checkpoint) -> Any:
         journal = queue.workflows.journals.get(write.job[0])
         if journal is not None and (stored := journal.checkpoints.get(write.name)) is not None:
-            journal.checkpoints[write.name] = stored._replace(body=write.body)
+            journal.checkpoints[write.name] = replace(stored, body=write.body)
         return original(queue, session, write)
 
     return replace_transition(original, checkpoint, o.Checkpoint)

@@ -350,6 +350,7 @@ class CheckpointInfo(BaseMessage, frozen=True):
     run_ms: int
     size_bytes: int
     body: bytes
+    traits: Annotated[bytes, Since(13, is_optional=True)] = b""
 
 
 class CheckpointsFound(BaseMessage, frozen=True, tag=91):
@@ -379,7 +380,8 @@ class StepValuesFound(BaseMessage, frozen=True, tag=102):
     """The next of `total` values, oldest first, or None if there is no such job.
 
     `after` continues behind them. `has_ended` is set if the job has ended, is dead or is buried. A
-    job that has left the queue has at most the last value. `tube` is as in `Waited`.
+    job that has left the queue has at most the last value. `tube` is as in `Waited`. `traits` has
+    an item for each value.
     """
 
     since = 13
@@ -389,6 +391,7 @@ class StepValuesFound(BaseMessage, frozen=True, tag=102):
     total: int = 0
     has_ended: bool = False
     tube: str = ""
+    traits: tuple[bytes, ...] = ()
 
 
 class JobEventsRequest(BaseRequest, frozen=True, tag=26):

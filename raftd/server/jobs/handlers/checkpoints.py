@@ -51,11 +51,11 @@ def checkpoint(queue: Queue, session: AnySession, operation: o.Checkpoint) -> r.
         cost.add_put(queue, put, (put.tube,))
         cost.memory_bytes += sizes.PARENT * (job.id not in queue.workflows.parents)
         cost.may_overfill = put.tube == job.tube.name  # its jobs may all be waiting for room
-        body = b"%d" % child_id + (body if queue.rules.describes_children else b"")
+        body = b"%d" % child_id
     prefix, step, _, _ = names.parse(name)
     if prefix == MAILBOX:  # an imported id would name another job
         body = b""
-    value = StoredCheckpoint(queue.now_ms, operation.run_ms, body)
+    value = StoredCheckpoint(queue.now_ms, operation.run_ms, body, operation.traits)
     mark = KEEP + step if operation.is_kept and prefix == STEP else ""
     if rejection := _store(queue, session, job, name, value, cost, not operation.is_imported, mark):
         return rejection
@@ -120,10 +120,10 @@ def _add_signal(queue: Queue, session: AnySession, job: Job, signal: o.Signal) -
     if is_mailbox and not body:
         return r.Checkpointed(False)
     # An awaited signal lets started work finish. Any other signal is new work, like a put.
-    is_awaited = name in awaits
-    if is_mailbox and not is_awaited and journal.size_bytes + len(body) > _MAX_BACKLOG_BYTES:
+    is_awaited, value = name in awaits, StoredCheckpoint(queue.now_ms, 0, body, signal.traits)
+    if is_mailbox and not is_awaited and journal.size_bytes + value.size_bytes > _MAX_BACKLOG_BYTES:
         return r.JobTooBig()
-    value, cost = StoredCheckpoint(queue.now_ms, 0, body), Cost(jobs=int(not is_awaited))
+    cost = Cost(jobs=int(not is_awaited))
     if rejection := _store(queue, session, job, name, value, cost, is_awaited, mark * is_mailbox):
         return rejection
     suspensions.signal_stored(queue, job)
@@ -140,12 +140,13 @@ def _replace_signal(queue: Queue, session: AnySession, signal: o.Signal) -> r.Op
     stored = journal.checkpoints.get(name)
     if stored is None or not stored.body or not (is_dead or job.state is JobState.BURIED):
         return r.NotFound()
-    cost = Cost(largest_bytes=len(signal.body), memory_bytes=len(signal.body) - len(stored.body))
+    value = replace(stored, body=signal.body, traits=signal.traits)
+    cost = Cost(largest_bytes=len(signal.body), memory_bytes=value.size_bytes - stored.size_bytes)
     if journal.size_bytes + cost.memory_bytes > MAX_JOURNAL_BYTES:
         return r.JobTooBig()
     if rejection := admission.admit(queue, None, cost, is_started=True):
         return rejection
-    queue.workflows.journals.replace_value(job.id, name, signal.body)
+    queue.workflows.journals.replace_value(job.id, name, value)
     return r.Checkpointed(True)
 
 
@@ -181,9 +182,9 @@ def _store(
 
     The empty checkpoint `mark` is added first, unless the job has it.
     """
-    journal, size_bytes = _find_journal(queue, job), measure_checkpoint(name, value.body)
+    journal, size_bytes = _find_journal(queue, job), measure_checkpoint(name, value.size_bytes)
     if lacks_mark := mark and mark not in journal.checkpoints:
-        size_bytes += measure_checkpoint(mark, b"")
+        size_bytes += measure_checkpoint(mark, 0)
     if journal.size_bytes + size_bytes > MAX_JOURNAL_BYTES:
         return r.JobTooBig()
     cost.memory_bytes += size_bytes + sizes.JOURNAL * (journal is _EMPTY)
@@ -192,7 +193,7 @@ def _store(
     payer = admission.find_payer(queue, session) if cost.jobs else None
     if rejection := admission.admit(queue, payer, cost, is_started, job.id):
         return rejection
-    admission.charge_debt(queue, session, len(value.body))
+    admission.charge_debt(queue, session, value.size_bytes)
     if lacks_mark:
         queue.workflows.journals.add_checkpoint(
             job.id, mark, StoredCheckpoint(queue.now_ms, 0, b"")

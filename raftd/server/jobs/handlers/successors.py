@@ -50,7 +50,7 @@ def delete_and_put(queue: Queue, session: AnySession, step: o.DeleteAndPut) -> r
     if heir and read is not None and (journal := queue.workflows.journals.get(job.id)):
         inherited, read = mailboxes.find_inheritance(journal, job.id, read), None
     for name, value in inherited.items():
-        cost.memory_bytes += measure_checkpoint(name, value.body)
+        cost.memory_bytes += measure_checkpoint(name, value.size_bytes)
     cost.memory_bytes += sizes.JOURNAL * bool(inherited)
     for put in step.puts:
         cost.add_put(queue, put, (put.tube,))

@@ -141,8 +141,6 @@ class Rules(Struct, frozen=True):
     shares_sign_outs: Annotated[bool, Since(13)]
     #: A worker learns of each new checkpoint, and a journal records deaths and kicks.
     reports_checkpoints: Annotated[bool, Since(13)]
-    #: The checkpoint of a child keeps the body of its request behind the child's id.
-    describes_children: Annotated[bool, Since(13)]
     #: A job that is cancelled after its steps have begun runs again, to clean up.
     cleans_up: Annotated[bool, Since(13)]
     #: At the memory limit, workflows pause between their steps, so that a few can finish.

@@ -45,8 +45,8 @@ class FinishedJob(NamedTuple):
     is_default: Annotated[bool, Since(13)] = False
 
 
-#: The number of values and the last value of a job's steps, by name.
-KeptSteps = dict[str, tuple[int, bytes]]
+#: The number of values, the last value and its traits, for each step of a job.
+KeptSteps = dict[str, tuple[int, bytes, bytes]]
 
 
 class ResultExtras(Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -64,8 +64,8 @@ class ResultExtras(Struct, frozen=True, array_like=True, gc=False, forbid_unknow
             return size_bytes + sizes.RESULT_LINEAGE
         size_bytes += sizes.RESULT_EXTRAS
         return size_bytes + sum(
-            sizes.KEPT_STEP + sizes.text_bytes(name) + len(body)
-            for name, (_, body) in self.steps.items()
+            sizes.KEPT_STEP + sizes.text_bytes(name) + len(body) + len(traits)
+            for name, (_, body, traits) in self.steps.items()
         )
 
 

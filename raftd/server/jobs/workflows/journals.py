@@ -5,11 +5,12 @@ not interpret the values. `raftd/protocol/schema/checkpoint_names.py` has their 
 """
 
 from functools import lru_cache
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 from msgspec import Struct
 
 from raftd.protocol.schema import checkpoint_names as names
+from raftd.protocol.schema.levels import Since
 from raftd.server.jobs.capacity import sizes
 from raftd.server.jobs.containers.side_tables import SideTable
 from raftd.server.jobs.model.job import Job, JobState
@@ -18,12 +19,19 @@ from raftd.server.jobs.model.job import Job, JobState
 _share_name = lru_cache(maxsize=1_024)(str)
 
 
-class StoredCheckpoint(NamedTuple):
+class StoredCheckpoint(Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """A value that was written at log time `time_ms`, after a step of `run_ms`."""
+
+    since = 12
 
     time_ms: int
     run_ms: int
     body: bytes
+    traits: Annotated[bytes, Since(13)] = b""
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self.body) + len(self.traits)
 
 
 class Journal(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -53,8 +61,8 @@ class Races(SideTable[Race]):
         return size_bytes + sum(map(sizes.text_bytes, row.others)), 0
 
 
-def measure_checkpoint(name: str, body: bytes) -> int:
-    return sizes.CHECKPOINT + sizes.text_bytes(name) + len(body)
+def measure_checkpoint(name: str, value_bytes: int) -> int:
+    return sizes.CHECKPOINT + sizes.text_bytes(name) + value_bytes
 
 
 class Journals(SideTable[Journal]):
@@ -68,14 +76,14 @@ class Journals(SideTable[Journal]):
         journal = self.discard(id) or Journal()
         assert name not in journal.checkpoints, "a checkpoint is written once (I73)"
         journal.checkpoints[_share_name(name)] = checkpoint
-        journal.size_bytes += measure_checkpoint(name, checkpoint.body)
+        journal.size_bytes += measure_checkpoint(name, checkpoint.size_bytes)
         self[id] = journal
 
-    def replace_value(self, id: int, name: str, body: bytes) -> None:
+    def replace_value(self, id: int, name: str, checkpoint: StoredCheckpoint) -> None:
         """Change the value of a checkpoint, which keeps its place. Only an operator does this."""
         journal = self.pop(id)
-        journal.size_bytes += len(body) - len(journal.checkpoints[name].body)
-        journal.checkpoints[name] = journal.checkpoints[name]._replace(body=body)
+        journal.size_bytes += checkpoint.size_bytes - journal.checkpoints[name].size_bytes
+        journal.checkpoints[name] = checkpoint
         self[id] = journal
 
     def append_event(self, id: int, prefix: str, time_ms: int, body: bytes = b"") -> None:

@@ -12,6 +12,8 @@ from bisect import bisect_left
 from collections import Counter
 from itertools import count
 
+from msgspec.structs import replace
+
 from raftd.protocol.schema import checkpoint_names as names
 from raftd.protocol.schema.checkpoint_names import DEADLINE, MAILBOX, SIGNAL
 from raftd.protocol.schema.operations import ReadSignals, Signal
@@ -56,7 +58,7 @@ def find_unread(journal: Journal, read: ReadSignals) -> dict[str, str]:
 def find_inheritance(journal: Journal, id: int, read: ReadSignals) -> dict[str, StoredCheckpoint]:
     """Return the first checkpoints of the successor of job `id`: mailboxes and unread signals."""
     inherited = {
-        name: mark._replace(body=mark.body or b"%d" % id)
+        name: replace(mark, body=mark.body or b"%d" % id)
         for name, mark in journal.checkpoints.items()
         if name.startswith(MAILBOX)
     }

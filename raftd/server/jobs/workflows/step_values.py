@@ -9,11 +9,11 @@ from raftd.server.jobs.policies.retained_results import KeptSteps
 from raftd.server.jobs.workflows.journals import Journal
 
 
-def list_values(journal: Journal | None, name: str) -> list[bytes]:
-    """Return the values of the step `name`, in their stored order."""
+def list_values(journal: Journal | None, name: str) -> list[tuple[bytes, bytes]]:
+    """Return the values of the step `name` with their traits, in their stored order."""
     stored = journal.checkpoints.items() if journal is not None else ()
     return [
-        value.body
+        (value.body, value.traits)
         for text, value in stored
         if (parts := text.partition(":"))[2] == name and parts[0].partition("#")[0] == STEP[:-1]
     ]
@@ -27,5 +27,5 @@ def find_kept(journal: Journal | None) -> KeptSteps:
     for text, value in journal.checkpoints.items():
         prefix, name, _, _ = names.parse(text)
         if prefix == STEP and KEEP + name in journal.checkpoints:
-            kept[name] = kept.get(name, (0,))[0] + 1, value.body
+            kept[name] = kept.get(name, (0,))[0] + 1, value.body, value.traits
     return kept

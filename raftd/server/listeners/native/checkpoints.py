@@ -24,10 +24,11 @@ def find_checkpoints(
     first = min(max(0, read.after), len(checkpoints))
     page = islice(checkpoints.items(), first, first + MAX_CHECKPOINTS_LISTED)
     found, size_bytes = [], 0
-    for name, (time_ms, run_ms, body) in page:
-        start = body[: read.body_bytes]
-        found.append(w.CheckpointInfo(name, max(0, now_ms - time_ms), run_ms, len(body), start))
-        if (size_bytes := size_bytes + len(start)) >= MAX_DELIVERED_BYTES:
+    for name, each in page:
+        age_ms, start = max(0, now_ms - each.time_ms), each.body[: read.body_bytes]
+        traits = each.traits if read.body_bytes is None else b""
+        found.append(w.CheckpointInfo(name, age_ms, each.run_ms, len(each.body), start, traits))
+        if (size_bytes := size_bytes + len(start) + len(traits)) >= MAX_DELIVERED_BYTES:
             break
     may_stay = stays.may_stay(machine, job, read.token, now_ms)
     return w.CheckpointsFound(found, len(checkpoints), may_stay)
@@ -58,13 +59,15 @@ def find_step_values(
     if end.outcome == "done" and finished.find(read.job, now_ms):
         extras = finished.extras.get(read.job)
         if extras is not None and extras.steps and read.name in extras.steps:
-            total, last = extras.steps[read.name]
-            values = [last]
+            total, body, traits = extras.steps[read.name]
+            values = [(body, traits)]
     gone = total - len(values)
     after = max(gone, read.after if read.after >= 0 else total - 1)
     page, size_bytes = [], 0
-    for value in values[after - gone :][:MAX_CHECKPOINTS_LISTED]:
-        page.append(value)
-        if (size_bytes := size_bytes + len(value)) >= MAX_DELIVERED_BYTES:
+    for body, traits in values[after - gone :][:MAX_CHECKPOINTS_LISTED]:
+        page.append((body, traits))
+        if (size_bytes := size_bytes + len(body) + len(traits)) >= MAX_DELIVERED_BYTES:
             break
-    return w.StepValuesFound(page, after + len(page), total, end.outcome != "pending", end.tube)
+    bodies, has_ended = [body for body, _ in page], end.outcome != "pending"
+    all_traits = tuple(traits for _, traits in page)
+    return w.StepValuesFound(bodies, after + len(page), total, has_ended, end.tube, all_traits)

@@ -198,9 +198,9 @@ def max_bytes(operation: operations.Operation) -> int:
     if type(operation) is operations.Delete:
         return sum(map(len, operation.results)) if operation.results else len(operation.result)
     if type(operation) is operations.Checkpoint and operation.child is not None:
-        return count_put_bytes(operation.child)
+        return count_put_bytes(operation.child) + len(operation.traits)
     if isinstance(operation, _WITH_BODY):
-        return len(operation.body)
+        return len(operation.body) + len(getattr(operation, "traits", b""))
     if type(operation) is operations.DeleteAndPut:
         # Unlike the jobs of a put, successors have separate headers.
         return len(operation.result) + sum(map(count_put_bytes, operation.puts))

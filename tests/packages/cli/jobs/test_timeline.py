@@ -2,8 +2,6 @@
 
 import asyncio
 import re
-from datetime import datetime
-from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -133,17 +131,3 @@ def test_interrupted_step_is_named(raftd, cluster, queue, tmp_path, crashes):
     finally:
         workers.close()
     assert list_rows(raftd, id) == ["charge step done", "render step failed", "job dead"]
-
-
-def test_values_are_shown_without_their_trailers(raftd, app):
-    def find_time(hour: int) -> datetime:
-        return datetime(2027, 1, 1, hour, tzinfo=ZoneInfo("Europe/Berlin"))
-
-    @app.task
-    async def order() -> datetime:
-        return await step.using(keep=True)("time", find_time, 9)
-
-    id = order.put_sync().id
-    run(app)
-    for command in f"read {id} time", f"wait {id}":
-        assert raftd(command).output.removesuffix("\n") == '"2027-01-01T09:00:00+01:00"'

@@ -303,6 +303,15 @@ def test_jobs_continue_after_their_stored_steps(raftd, queue, shop):
     assert shop.runs == ["charge"] * 3 + [7]
 
 
+def test_checkpoints_keep_their_traits(raftd, queue):
+    line = {"checkpoints": {"step:a": "MQ==", "step:b": "Mg=="}}
+    write({"tube": "mail", "body": "", **line, "checkpoint_traits": {"step:b": "e30="}})
+    raftd("import jobs.jsonl")
+    stored = queue.checkpoints(next(queue.find("mail")).id)
+    assert [each.traits for each in stored] == [b"", b"{}"]
+    assert decode_line(raftd("export mail").stdout).checkpoint_traits == {"step:b": b"{}"}
+
+
 def test_repeated_sleep_keeps_its_deadline(raftd, queue):
     deadline = base64.b64encode(b"%d" % (time.time() * 1000 + 600_000)).decode()
     write({"tube": "mail", "body": "", "checkpoints": {"deadline#2:nap": deadline}})

@@ -67,11 +67,6 @@ CASES = {
         {},
         [f"a step failed {'x' * 188}…"],
     ),
-    "trailers": (
-        ["step:a=1" + " \t" * 200, "cleanup:b=KeyError", "step:b=2\n \t\t\t\t \t\t"],
-        {},
-        ["a step done 1", "b step done 2"],
-    ),
     "a cancelled wait": (["failure:a", "signal:a"], {}, ["a wait abandoned"]),
     "a running step": (["start/1:a"], {"state": "reserved"}, ["a step running"]),
     "a crash in a step": (

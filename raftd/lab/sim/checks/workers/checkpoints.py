@@ -50,7 +50,7 @@ class CheckpointCheck:
         for id in range(self._last_id + 1, machine.last_id + 1):
             body = machine.jobs[id].body if machine.workflows.parent_ids.get(id) == job.id else None
             if isinstance(body, bytes) and (name := body.decode()).startswith(CHILD):
-                is_stored = name in stored and stored[name].body.rstrip() == b"%d" % id
+                is_stored = name in stored and stored[name].body == b"%d" % id
                 require(is_stored, "I73", f"job {id} is not the stored {name} of job {job.id}")
 
     def _check_wait(self, job: Job, count: int) -> None:

@@ -1,7 +1,7 @@
 """Reference model of checkpoints, signals and suspended jobs (docs/reference/step-behavior.md).
 
-A job has its `checkpoints`, as [time, duration, value] by name. `awaits` names the cause of its
-last wait, and `suspended` indicates whether its last reservation has ended with that wait.
+A job has its `checkpoints`, as [time, duration, value, traits] by name. `awaits` names the cause of
+its last wait, and `suspended` indicates whether its last reservation has ended with that wait.
 """
 
 import re
@@ -32,6 +32,7 @@ def store(
     run_ms: int = 0,
     is_imported: bool = False,
     is_kept: bool = False,
+    traits: bytes = b"",
 ) -> list[Any]:
     if is_imported:
         job = model.jobs.get(reservation[0])
@@ -55,12 +56,12 @@ def store(
         cost.add_put(model, put, [put.tube])
         cost.memory += 610 * (job["id"] not in model.parents)
         cost.may_overfill = put.tube == job["tube"]
-        body = b"%d" % (model.last_id + 1) + body * (model.level >= tracking.CLEANUP_LEVEL)
+        body = b"%d" % (model.last_id + 1)
     body = b"" if name.startswith("mailbox:") else body
     mark = f"keep:{name.partition(':')[2]}" if is_kept and name.startswith("step") else ""
-    if refusal := _admit(model, key, job, name, body, cost, not is_imported, mark):
+    if refusal := _admit(model, key, job, name, body, traits, cost, not is_imported, mark):
         return refusal
-    job["checkpoints"][name] = [model.now_ms, run_ms, body]
+    job["checkpoints"][name] = [model.now_ms, run_ms, body, traits]
     if name.startswith("failure"):
         tracking.failure_stored(model, job, name)
     if child is not None:
@@ -89,6 +90,7 @@ def signal(
     repeats: bool = False,
     send_key: str = "",
     replaces: int = 0,
+    traits: bytes = b"",
 ) -> list[Any]:
     job = model.jobs.get(id)
     if job is not None and (
@@ -96,7 +98,7 @@ def signal(
     ):
         return refusal
     if replaces:
-        return _replace_signal(model, job, dependencies.to_slot(name, replaces), body)
+        return _replace_signal(model, job, dependencies.to_slot(name, replaces), body, traits)
     if job is None and not _has_ended(model, key, id):
         return [NOT_FOUND]
     first = (job["checkpoints"] if job else {}).get(f"mailbox:{name}", [0, 0, b""])[2].decode()
@@ -112,7 +114,7 @@ def signal(
         return [NOT_FOUND] if job else [_CHECKPOINTED, False, 0, False, 0, False]
     if scoped and not budgets.can_protect_key(model, scoped, fingerprint):
         return [_OUT_OF_MEMORY, "keys"]
-    reply = _add_signal(model, key, job, name, body, repeats)
+    reply = _add_signal(model, key, job, name, body, traits, repeats)
     if scoped and reply[:2] == [_CHECKPOINTED, True]:
         model.remember_key(scoped, fingerprint, [id], tracking.find_lineage(model, job))
         model.protected_keys |= {scoped}
@@ -125,7 +127,7 @@ def _has_ended(model: Model, key: Key, id: int) -> bool:
 
 
 def _add_signal(
-    model: Model, key: Key, job: Job, name: str, body: bytes, repeats: bool
+    model: Model, key: Key, job: Job, name: str, body: bytes, traits: bytes, repeats: bool
 ) -> list[Any]:
     stored, awaits, slot = (
         job["checkpoints"],
@@ -141,38 +143,41 @@ def _add_signal(
     if slot not in stored and (body or not mark):
         is_awaited = slot in awaits
         cost = RequestCost(jobs=0 if is_awaited else 1)
-        if refusal := _admit(model, key, job, slot, body, cost, is_awaited, mark):
+        if refusal := _admit(model, key, job, slot, body, traits, cost, is_awaited, mark):
             return refusal
-        stored[slot] = [model.now_ms, 0, body]
+        stored[slot] = [model.now_ms, 0, body, traits]
         dependencies.wake(model, job)
         tracking.report_signal(model, job)
     return [_CHECKPOINTED, slot in stored and stored[slot][2] == body, 0, False, 0, False]
 
 
-def _replace_signal(model: Model, job: Job | None, slot: str, body: bytes) -> list[Any]:
+def _replace_signal(
+    model: Model, job: Job | None, slot: str, body: bytes, traits: bytes
+) -> list[Any]:
     if job is None or not (old := job["checkpoints"].get(slot)) or not old[2]:
         return [NOT_FOUND]
     if job["state"] != "buried" and (job["state"] == "reserved" or not job["dead_reason"]):
         return [NOT_FOUND]
     if len(body) > model.max_job_bytes:
         return [JOB_TOO_BIG]
-    if refusal := capacity.admit(model, None, RequestCost(memory=len(body) - len(old[2])), True):
+    cost = RequestCost(memory=len(body + traits) - len(old[2] + old[3]))
+    if refusal := capacity.admit(model, None, cost, True):
         return refusal
-    job["checkpoints"][slot] = [*old[:2], body]
+    job["checkpoints"][slot] = [*old[:2], body, traits]
     return [_CHECKPOINTED, True, 0, False, 0, False]
 
 
-def find_kept(job: Job) -> dict[str, tuple[int, bytes]]:
-    """Return the number of values and the last value of each step that is kept."""
-    values: dict[str, list[bytes]] = {}
-    for text, (_, _, body) in job["checkpoints"].items():
+def find_kept(job: Job) -> dict[str, tuple[int, bytes, bytes]]:
+    """Return the number of values, the last value and its traits for each step that is kept."""
+    values: dict[str, list[tuple[bytes, bytes]]] = {}
+    for text, (_, _, body, traits) in job["checkpoints"].items():
         kind, _, name = text.partition(":")
         if kind.partition("#")[0] == "step" and f"keep:{name}" in job["checkpoints"]:
-            values.setdefault(name, []).append(body)
-    return {name: (len(bodies), bodies[-1]) for name, bodies in values.items()}
+            values.setdefault(name, []).append((body, traits))
+    return {name: (len(rows), *rows[-1]) for name, rows in values.items()}
 
 
-def result_stored(model: Model, job: Job, steps: dict[str, tuple[int, bytes]]) -> None:
+def result_stored(model: Model, job: Job, steps: dict[str, tuple[int, bytes, bytes]]) -> None:
     """Add the kept steps to a job's result, and let it last as long as the job's key."""
     id, is_lasting = job["id"], False
     if id in model.lasting and not job["origin"]:
@@ -191,6 +196,7 @@ def _admit(
     job: Job,
     name: str,
     body: bytes,
+    traits: bytes,
     cost: RequestCost,
     is_started: bool,
     mark: str,
@@ -200,19 +206,19 @@ def _admit(
     If it is admitted, store the empty checkpoint `mark`, unless the job has it.
     """
     marks = {mark} - {"", *job["checkpoints"]}
-    size = sizes.checkpoint_bytes(name, body) + sum(
-        sizes.checkpoint_bytes(each, b"") for each in marks
-    )
-    if len(body) > model.max_job_bytes or sizes.checkpoints_bytes(job) + size > _MAX_JOURNAL_BYTES:
+    size = sizes.checkpoint_bytes(name, body + traits)
+    size += sum(sizes.checkpoint_bytes(each, b"") for each in marks)
+    total = sizes.checkpoints_bytes(job["checkpoints"]) + size
+    if len(body) > model.max_job_bytes or total > _MAX_JOURNAL_BYTES:
         return [JOB_TOO_BIG]
     cost.memory += size + sizes.JOURNAL_BYTES * (not sizes.journal_bytes(job))
     cost.running_job = job["id"]
     user = access.find_session_user(model, key)
     refusal = capacity.admit(model, user if cost.jobs else None, cost, is_started)
-    if body and not refusal:
-        access.jobs_created(model, user, 0, len(body))
+    if (body or traits) and not refusal:
+        access.jobs_created(model, user, 0, len(body + traits))
     if marks and not refusal:
-        job["checkpoints"][mark] = [model.now_ms, 0, b""]
+        job["checkpoints"][mark] = [model.now_ms, 0, b"", b""]
     return refusal
 
 

@@ -156,10 +156,11 @@ def reach_limit(queue):
     queue.entry(c.MemoryLimit(queue.machine.usage.queue_bytes, 1))
 
 
-def store_checkpoints(queue, count):
+def store_checkpoints(queue, count, **fields):
     for job in reserve(queue):
         for number in range(count):
-            queue.request(o.Checkpoint(job, f"step:number-{number}", b"v" * 20, run_ms=1_000))
+            name = f"step:number-{number}"
+            queue.request(o.Checkpoint(job, name, b"v" * 20, run_ms=1_000, **fields))
         queue.request(o.Release([job], 5_000, until=o.Wakeup("signal:approval", count)))
 
 
@@ -204,7 +205,7 @@ FILLS = {
     "kept steps": lambda queue: finish_runs(queue, False, 1),
     "many kept steps": lambda queue: finish_runs(queue, False, 6),
     "suspended jobs": lambda queue: store_checkpoints(queue, 1),
-    "checkpoints": lambda queue: store_checkpoints(queue, 6),
+    "checkpoints": lambda queue: store_checkpoints(queue, 6, traits=b'{"checksums":[12345]}'),
     "cleanups": cancel_workflows,
     "handled failures": handle_failures,
     "races": start_races,

@@ -1,16 +1,18 @@
 """Checkpoints, signals and suspended jobs, and how they meet each other feature of the queue."""
 
+import msgspec
 import pytest
 
 from raftd.common.limits import MAX_CHECKPOINTS_LISTED, MAX_JOURNAL_BYTES
 from raftd.protocol.schema import commands as c
 from raftd.protocol.schema import operations as o
 from raftd.protocol.schema import replies as r
-from raftd.protocol.schema.levels import required_level
+from raftd.protocol.schema.levels import downgrade, required_level
 from raftd.protocol.schema.policy import Policy
 from raftd.protocol.schema.users import Quota, SetQuota
 from raftd.protocol.wire import client as w
 from raftd.protocol.wire.validation import find_problem
+from raftd.server.jobs.snapshot.write import dump
 from tests.packages.server.jobs.capacity.harness import LIMIT, PRODUCER, Tenants
 from tests.packages.server.jobs.harness import JOB, Schedules
 from tests.packages.server.jobs.tracking.harness import CHANGED
@@ -156,13 +158,31 @@ def test_child_is_put_once_and_its_end_wakes_the_parent():
     assert queue.machine.policies.finished.find(first, queue.now).result == b"label"
 
 
-@pytest.mark.parametrize(("level", "trailer"), [(12, b""), (13, b" \t")])
-def test_body_follows_the_id_of_a_child_from_level_13(level, trailer):
+def test_traits_are_stored_and_counted_but_not_compared():
     queue = Journals()
     id = queue.add("reserved")
-    queue.machine.level, token = level, queue.machine.jobs[id].token
-    queue.request(o.Checkpoint((id, token), "child:a", b" \t", o.Put("packs", [JOB])))
-    assert queue.values(id) == {"child:a": b"%d" % (id + 1) + trailer}
+    queue.store(id, traits=b"step")
+    assert queue.store(id, traits=b"other").is_stored
+    queue.store(id, "child:a", child=o.Put("packs", [JOB]), traits=b"child")
+    queue.request(o.Signal(id, "go", b"1", traits=b"signal"))
+    assert [each.traits for each in queue.read(id).checkpoints] == [b"step", b"child", b"signal"]
+    queue.change(o.Bury, id)
+    before_bytes = queue.machine.workflows.journals[id].size_bytes
+    queue.request(o.Signal(id, "go", b"2", replaces=1))
+    assert queue.read(id).checkpoints[2].traits == b""
+    assert queue.machine.workflows.journals[id].size_bytes == before_bytes - len(b"signal")
+
+
+def test_level_12_has_no_traits_in_requests_and_snapshots():
+    for request in o.Checkpoint((1, 1), "step:a", traits=b"t"), o.Signal(1, "a", b"", traits=b"t"):
+        assert required_level(request) == 12
+        assert b"t" not in downgrade(request, 12)
+    queue = Journals()
+    queue.store(id := queue.add("reserved"))
+    queue.machine.level = 12
+    row = msgspec.msgpack.encode({"step:a": (queue.now, 0, b"1")})
+    assert any(row in piece for piece in dump(queue.machine))
+    assert queue.values(id) == {"step:a": b"1"}
 
 
 def test_wait_for_children_that_have_ended_has_no_delay():
