@@ -124,6 +124,9 @@ function makePerformer(
       case "join":
         return find(name, ({ error }) => new ChildFailed(name, operation.id, "dead", error));
       default:
+        operation.signal?.addEventListener("abort", () => {
+          operation.isWithdrawn = true;
+        });
         return wait(operation);
     }
   };

@@ -34,24 +34,21 @@ test("the winner of a race stays the winner", async (t) => {
   assert.deepEqual([await s.end(), s.effects, s.warnings], [["REFUND"], ["refund"], []]);
 });
 
-test("a signal whose wait was withdrawn is rejected, but not in a successor", async (t) => {
+test("a signal whose wait was withdrawn can be raced again", async (t) => {
   const s = new Scenario(t);
-  const handler = async (job) => {
-    if (job.json === "next") return s.run(`${await job.waitFor("paid")}`);
-    const loser = new AbortController();
-    await Promise.race([job.waitFor("paid", { signal: loser.signal }), job.sleep("timer", 0)]);
-    loser.abort();
-    await job.waitFor("end");
-    job.addSuccessor(s.tube, { json: "next", unique: "cart" });
-  };
-  await s.start(handler, {}, { unique: "cart" });
-  await s.awaits("signal:end");
-  assert.equal(await s.queue.sendSignal(s.id, "paid", { json: 1 }), false);
-  await s.queue.sendSignal(s.id, "end");
-  await s.queue.wait(s.id);
-  const next = await s.queue.peekUnique(s.tube, "cart");
-  assert.equal(await s.queue.sendSignal(next.id, "paid", { json: 2 }), true);
-  await until(() => s.count("2"));
+  await s.start(async (job) => {
+    for (const delayMs of [0, 0, 60_000]) {
+      const loser = new AbortController();
+      const approval = job.waitFor("approval", { signal: loser.signal });
+      const name = await Promise.race([approval, job.sleep("day", delayMs)]);
+      loser.abort();
+      await job.step("mail", () => s.run(name ?? "remind"));
+    }
+  });
+  await until(() => s.count("remind") === 2);
+  assert.equal(await s.queue.sendSignal(s.id, "approval", { json: "ann" }), true);
+  await s.end();
+  assert.deepEqual([s.effects, s.warnings], [["remind", "remind", "ann"], []]);
 });
 
 test("a job that ends with an unread message reports it", async (t) => {

@@ -192,14 +192,13 @@ export class Calls {
     if (last && last.wait.kind !== kind) {
       this.#reject(`the name "${name}" is used for a ${last.wait.kind} and for a ${kind}`);
     }
-    const remedy = "keep the promise of the first wait";
-    if (kind === "signal" && last && !last.wait.isCancelled) {
+    const remedy = "keep the promise of the first wait, or withdraw it with the option signal";
+    if (kind === "signal" && last && !last.wait.isWithdrawn) {
       this.#reject(`the signal "${name}" is awaited twice; ${remedy}, or set the option repeats`);
     }
     // The loser of a race would take a value that nobody reads.
     if (kind === "mailbox" && last?.isOpen && !last.wait.signal) {
-      const problem = `the mailbox "${name}" is awaited twice at the same time`;
-      this.#reject(`${problem}; ${remedy}, or withdraw it with the option signal`);
+      this.#reject(`the mailbox "${name}" is awaited twice at the same time; ${remedy}`);
     }
     this.#waits.set(name, entry);
     try {

@@ -183,14 +183,8 @@ export class Journal implements Facts {
   }
 
   withdraw(operation: Operation): void {
+    operation.isWithdrawn = true;
     this.#close(operation);
-  }
-
-  /** End the signal of a wait that has lost a race, as a timeout does, so that a send fails. */
-  closeSignal({ name }: Operation): void {
-    const key = { name, use: 1 };
-    if (this.checkpoints.find("signal", key)) return;
-    this.#unsaved.push({ type: "write", name: toName("signal", key), body: EMPTY });
   }
 
   workEnded(work: Work, operation: Operation | undefined): void {
@@ -293,7 +287,7 @@ export class Journal implements Facts {
     if (state === this.#cancel) {
       this.#hasRaisedCancel = true;
       const operations = [...this.operations].filter(({ isCleanup }) => !isCleanup);
-      for (const each of operations) this.withdraw(Object.assign(each, { isCancelled: true }));
+      for (const each of operations) this.withdraw(each);
       return { type: "return", operations, outcome: state.outcome };
     }
     this.#close(operation);

@@ -26,8 +26,8 @@ export interface Call extends Key {
   readonly signal: AbortSignal | undefined;
   /** Whether the handler has used the promise of the call. */
   isAwaited?: true;
-  /** Whether the job's cancellation has ended the call. */
-  isCancelled?: true;
+  /** Whether its signal or the job's cancellation has ended the call. */
+  isWithdrawn?: true;
 }
 
 export interface Step extends Call {

@@ -198,7 +198,7 @@ export class Runner implements Performer {
       this.#fail(new DeadLetter(`${problem}; use timeoutMs or timeLimitMs, or race with sleep`));
       return;
     }
-    if (operation.kind === "signal") this.#journal.closeSignal(operation);
+    operation.isWithdrawn = true;
     if (this.#journal.isOpen(operation)) this.#journal.withdraw(operation);
     this.#settle([operation], { thrown: reason });
     this.#schedule();
