@@ -142,7 +142,7 @@ export class Job<Data = Untyped, Tubes = Untyped, Tube = string> extends Content
 
   /**
    * Call `run`, whose steps, waits and children also succeed after the job was cancelled. All other
-   * calls then reject with `Cancelled`. Once such a step has begun, no attempt continues without it.
+   * calls then reject with `Cancelled`. If the handler then throws, no attempt continues without it.
    */
   cleanUp<Result>(run: () => Result): Promise<Awaited<Result>> {
     return this.#openCalls().cleanUp(run);

@@ -27,7 +27,7 @@ test("concurrent steps fail for good in a cluster that cannot store their tries"
 });
 
 /** Return a workflow that calls `check` with the number of its attempt before it ships. */
-function makeOrder(effects, check, { refund = () => {}, waits = false } = {}) {
+function makeOrder(effects, check, refund) {
   let attempts = 0;
   return async (job) => {
     attempts++;
@@ -39,14 +39,13 @@ function makeOrder(effects, check, { refund = () => {}, waits = false } = {}) {
       await job.cleanUp(() => job.step("refund", () => effects.push("refund") && refund()));
       throw error;
     }
-    if (waits) await job.sleep("survey", 500);
   };
 }
 
 test("neither a retry nor a replay continues without a clean-up that has begun", async () => {
   for (const refund of [() => {}, assert.fail]) {
     const effects = [];
-    const cluster = new MemoryCluster(makeOrder(effects, (count) => assert(count > 1), { refund }));
+    const cluster = new MemoryCluster(makeOrder(effects, (count) => assert(count > 1), refund));
     await cluster.run([]);
     cluster.outcome = "";
     await cluster.run([]);
@@ -65,12 +64,27 @@ test("a job does not succeed without a clean-up that has begun", async () => {
   assert.match(cluster.error, /has begun the clean-up "refund"/);
 });
 
-test("an error before a stored step starts no clean-up", async () => {
-  const effects = [];
-  const order = makeOrder(effects, (count) => assert(count !== 2), { waits: true });
-  const cluster = new MemoryCluster(order);
-  await cluster.run([]);
-  assert.deepEqual([cluster.outcome, effects], ["done", ["charge", "ship"]]);
+test("a release can add or remove a step before a clean-up without an error", async () => {
+  for (const change of ["added", "removed"]) {
+    for (const releaseMs of [250, 750]) {
+      const effects = [];
+      const cluster = new MemoryCluster(async (job) => {
+        const step = (name) => job.step(name, () => effects.push(name));
+        const isNew = performance.now() > releaseMs;
+        if (change === "removed" && !isNew) await step("old");
+        try {
+          await job.sleep("a", 500);
+          if (change === "added" && isNew) await step("audit");
+        } finally {
+          await job.cleanUp(() => step("unlock"));
+        }
+        await job.sleep("b", 500);
+        await step("ship");
+      });
+      await cluster.run([]);
+      assert.deepEqual([cluster.outcome, effects.length], ["done", 3]);
+    }
+  }
 });
 
 test("a clean-up and new steps wait for a slow branch", async () => {

@@ -8,7 +8,7 @@
  *    same results in the same order, and takes the same path.
  * 2. Return the result of a child, or a final failure, that has no checkpoint. It is stored only
  *    before the next new work, so a failure becomes final only if the handler goes on.
- * 3. Start new work, unless the handler has left the course of an earlier attempt (`#findDeviation`).
+ * 3. Start new work, unless the handler has skipped a compensation (`findSkippedCleanup`).
  * 4. Suspend the job, if nothing is running and something waits.
  *
  * A branch that awaits anything else is invisible. It has `quietMs` to make its next call, before
@@ -126,7 +126,7 @@ export class Journal implements Facts {
     return [...new Set(unread.map(({ name }) => name))];
   }
 
-  /** Return a clean-up that an earlier attempt has begun, and this attempt has not reached. */
+  /** Return the clean-up of an earlier, failed attempt that this attempt has not reached. */
   findSkippedCleanup(): Checkpoint | undefined {
     if (this.#cancel) return undefined;
     return this.unreached.values().find(({ kind }) => kind === "cleanup");
@@ -148,10 +148,9 @@ export class Journal implements Facts {
     }
     for (const checkpoint of this.checkpoints.stored) {
       const id = toId(checkpoint);
-      if (!CALLED.has(checkpoint.kind) || this.inherited.has(id) || this.unreached.has(id))
-        continue;
-      this.unreached.set(id, checkpoint);
-      this.#expected.set(id, checkpoint.position);
+      if (!CALLED.has(checkpoint.kind) || this.inherited.has(id)) continue;
+      if (!this.#expected.has(id)) this.#expected.set(id, checkpoint.position);
+      if (checkpoint.kind === "cleanup" || !this.unreached.has(id)) this.unreached.set(id, checkpoint);
     }
   }
 
@@ -206,7 +205,7 @@ export class Journal implements Facts {
     if (tasks.length) {
       const checks = tasks.filter(([work]) => work.type === "check");
       if (checks.length) return this.#start(checks);
-      const [missed, until] = [this.#findDeviation(tasks), this.#activeAt + DEVIATION_TIMEOUT_MS];
+      const [missed, until] = [this.findSkippedCleanup(), this.#activeAt + DEVIATION_TIMEOUT_MS];
       if (missed) return now < until ? { type: "wait", until } : { type: "deviate", missed };
       return this.#save() ?? this.#start(tasks);
     }
@@ -266,16 +265,6 @@ export class Journal implements Facts {
       if (following >= place) this.#overtakings++;
     }
     return false;
-  }
-
-  /**
-   * Return an unreached checkpoint that contradicts the tasks. An ordinary error is not stored, so
-   * an attempt could otherwise ship what an earlier one has refunded, or refund what it has shipped.
-   */
-  #findDeviation(tasks: [Work, Operation][]): Checkpoint | undefined {
-    const cleansUp = !this.#cancel && tasks.some(([, { isCleanup }]) => isCleanup);
-    const [unreached] = cleansUp ? this.unreached.values() : [];
-    return this.findSkippedCleanup() ?? unreached;
   }
 
   #waitQuietly(): Action {

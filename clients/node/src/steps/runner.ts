@@ -94,7 +94,8 @@ export class Runner implements Performer {
   #runningCleanups = 0;
   /** The steps and children that have failed, or were open at the end, and need an `await`. */
   readonly #unfinished: Operation[] = [];
-  #hasCleanedUp = false;
+  /** The calls that the handler has made in `cleanUp`. */
+  readonly #cleanups: Operation[] = [];
   #futileCalls = 0;
   #isUnwinding = false;
   /** The time of the suspension, until a branch turns out to have been cut off by it. */
@@ -172,7 +173,7 @@ export class Runner implements Performer {
       const problem = `the job has already used the name "${operation.name}" in tube ${tube}`;
       this.#fail(new DeadLetter(`${problem}; give the steps of a dead letter their own names`));
     }
-    this.#hasCleanedUp ||= operation.isCleanup;
+    if (operation.isCleanup) this.#cleanups.push(operation);
     this.#journal.called(operation, performance.now());
     this.#schedule();
   }
@@ -354,21 +355,12 @@ export class Runner implements Performer {
       case "write":
         return await this.#store.save(work.name, work.body);
       case "run":
-        if (work.step.isCleanup) await this.#markCleanup(work.step);
         return await this.#steps.run(work.step);
       case "put":
-        if (work.spawn.isCleanup) await this.#markCleanup(work.spawn);
         return await this.#put(work.spawn);
       case "check":
         return await this.#check(work.join);
     }
-  }
-
-  /** Store that a clean-up has begun, so that no later attempt continues without it. */
-  async #markCleanup(operation: Operation): Promise<void> {
-    const isStored = this.#journal.checkpoints.find("cleanup", operation);
-    if (isStored || this.host.reservation.needsCleanup) return;
-    await this.#store.save(toName("cleanup", operation), protocol.EMPTY);
   }
 
   async #put(spawn: Spawn): Promise<void> {
@@ -457,8 +449,30 @@ export class Runner implements Performer {
     }
     [this.#phase, this.#futileCalls] = ["ended", 0];
     if (conclusion.pause?.awaits) this.#suspendedAt = performance.now();
-    this.host.stepsEnded(conclusion);
+    const marks = this.#listCompensations(conclusion).map((each) => toName("cleanup", each));
+    if (marks.length) void this.#saveMarks(marks).then(() => this.host.stepsEnded(conclusion));
+    else this.host.stepsEnded(conclusion);
     this.#unwind();
+  }
+
+  /**
+   * Return the steps and children without which no later attempt may continue. An ordinary error is
+   * not stored, so a replay could otherwise ship an order that this attempt has refunded.
+   */
+  #listCompensations({ step }: Conclusion): Operation[] {
+    if (this.host.reservation.needsCleanup || this.host.signal.aborted) return [];
+    const hasThrown = this.#own && "thrown" in this.#own;
+    // A failed step ends the attempt before its `catch` block can throw the error again.
+    if (!hasThrown && !this.#cleanups.some(({ name }) => name === step)) return [];
+    return this.#cleanups.filter(({ kind }) => kind === "step" || kind === "spawn");
+  }
+
+  async #saveMarks(names: string[]): Promise<void> {
+    try {
+      await Promise.all(names.map((name) => this.#store.save(name, protocol.EMPTY)));
+    } catch (error) {
+      this.host.warn(`a later attempt may skip the clean-up: ${describe(error).message}`);
+    }
   }
 
   #conclude(): Conclusion {
@@ -478,7 +492,7 @@ export class Runner implements Performer {
     }
     const { thrown } = own;
     if (this.#endsAsCancelled(own)) return { value: undefined };
-    if (!this.#hasCleanedUp || kindOf(thrown) || findStepFailed(thrown)) return own;
+    if (!this.#cleanups.length || kindOf(thrown) || findStepFailed(thrown)) return own;
     // A retry could continue after the clean-up, and ship an order that it has refunded.
     return { thrown: new DeadLetter(describe(thrown).message, { cause: thrown }) };
   }
@@ -498,17 +512,10 @@ export class Runner implements Performer {
   }
 }
 
-/** Return the error for a missed checkpoint. Only that of a clean-up is final. */
-function toDeviation({ kind, name }: Checkpoint): Error {
-  if (kind === "cleanup") {
-    return new DeadLetter(
-      `an earlier attempt has begun the clean-up "${name}", but this attempt would continue ` +
-        "without it; cancel the job, or move new steps behind that clean-up and replay the job",
-    );
-  }
-  return new Error(
-    `the clean-up was not started, because the handler has not reached the stored "${name}"; ` +
-      "fix the code that throws before it, or restore that step",
+function toDeviation({ name }: Checkpoint): DeadLetter {
+  return new DeadLetter(
+    `an earlier attempt has begun the clean-up "${name}", but this attempt would continue ` +
+      "without it; cancel the job, or move new steps behind that clean-up and replay the job",
   );
 }
 

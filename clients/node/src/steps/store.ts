@@ -65,7 +65,7 @@ export class Store {
   async save(name: string, value: Buffer | Put, { runMs = 0, isKept = false } = {}): Promise<void> {
     const { unreached, inherited } = this.journal;
     // A job with random names would otherwise have new attempts forever.
-    const resetsAttempts = !(name.startsWith("start") || unreached.size || inherited.size);
+    const resetsAttempts = !(/^(start|cleanup)/.test(name) || unreached.size || inherited.size);
     const options = { resetsAttempts, runMs, isKept };
     const request = protocol.checkpoint(this.host.reservation, name, value, options);
     const reply = await this.send(request, Buffer.isBuffer(value)).catch((error) => {
