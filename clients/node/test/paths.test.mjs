@@ -115,3 +115,24 @@ test("a cancellation that cuts off a slow branch causes no warning about names",
   await cluster.run([[500, "cancel"]]);
   assert.deepEqual([cluster.outcome, cluster.warnings], ["cancelled", []]);
 });
+
+test("a cancelled job whose own code fails after its stored steps ends as cancelled", async () => {
+  const fail = () => assert.fail("no title");
+  const refund = (job, run) => job.cleanUp(() => job.step("refund", run, { maxAttempts: 1 }));
+  const endings = [
+    ["cancelled", fail],
+    ["cancelled", (job) => refund(job, () => 1).then(fail)],
+    ["dead", (job) => refund(job, fail)],
+    ["dead", (job) => job.waitFor("paid").catch(fail)],
+  ];
+  for (const [outcome, end] of endings) {
+    let attempts = 0;
+    const cluster = new MemoryCluster(async (job) => {
+      await job.step("fetch", () => 1);
+      await (attempts++ ? end(job) : fail());
+    });
+    await cluster.run([[20, "cancel"]]);
+    assert.equal(cluster.outcome, outcome);
+    assert.match(cluster.error || cluster.warnings[0], /no title/);
+  }
+});

@@ -99,6 +99,11 @@ export class Journal implements Facts {
     return this.#running.size > 0;
   }
 
+  /** Whether the handler has repeated all stored calls, but has not received `Cancelled`. */
+  get isAtCancellation(): boolean {
+    return !this.unreached.size && !this.#hasRaisedCancel;
+  }
+
   get runningSteps(): Step[] {
     return [...this.#running].flatMap((work) => (work.type === "run" ? [work.step] : []));
   }
@@ -150,7 +155,8 @@ export class Journal implements Facts {
       const id = toId(checkpoint);
       if (!CALLED.has(checkpoint.kind) || this.inherited.has(id)) continue;
       if (!this.#expected.has(id)) this.#expected.set(id, checkpoint.position);
-      if (checkpoint.kind === "cleanup" || !this.unreached.has(id)) this.unreached.set(id, checkpoint);
+      if (checkpoint.kind === "cleanup" || !this.unreached.has(id))
+        this.unreached.set(id, checkpoint);
     }
   }
 

@@ -92,6 +92,7 @@ export class Runner implements Performer {
   /** The ending of a cancelled handler, until its other branches have cleaned up too. */
   #deferred: Ending | undefined;
   #runningCleanups = 0;
+  #hasCleanupFailed = false;
   /** The steps and children that have failed, or were open at the end, and need an `await`. */
   readonly #unfinished: Operation[] = [];
   /** The calls that the handler has made in `cleanUp`. */
@@ -155,6 +156,9 @@ export class Runner implements Performer {
     this.#runningCleanups++;
     try {
       return await run();
+    } catch (error) {
+      this.#hasCleanupFailed = true;
+      throw error;
     } finally {
       this.#runningCleanups--;
       this.#schedule();
@@ -492,9 +496,22 @@ export class Runner implements Performer {
     }
     const { thrown } = own;
     if (this.#endsAsCancelled(own)) return { value: undefined };
+    if (this.#failsAsBefore) {
+      this.host.warn(`the job ends as cancelled despite ${describe(thrown).message}`);
+      return { value: undefined };
+    }
     if (!this.#cleanups.length || kindOf(thrown) || findStepFailed(thrown)) return own;
     // A retry could continue after the clean-up, and ship an order that it has refunded.
     return { thrown: new DeadLetter(describe(thrown).message, { cause: thrown }) };
+  }
+
+  /** Whether the error of a cancelled handler is that of its work, and not of its clean-up. */
+  get #failsAsBefore(): boolean {
+    const { reservation, signal } = this.host;
+    const isCleanedUp = !this.#hasCleanupFailed && !this.#runningCleanups;
+    return (
+      reservation.needsCleanup && !signal.aborted && isCleanedUp && this.#journal.isAtCancellation
+    );
   }
 
   #unwind(): void {
