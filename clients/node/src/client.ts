@@ -440,7 +440,12 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
   async setPolicy(tube: TubeOf<Tubes>, policy: Policy | null): Promise<void> {
     check.tubeName(tube);
     if (policy === null) return void (await this.#call(protocol.setPolicy(tube, null)));
-    const overrides = await declare((request) => this.#call(request), tube, policy);
+    const { overrides, reset = [] } = await declare((request) => this.#call(request), tube, policy);
+    for (const [name, value] of reset) {
+      this.#hooks.logger.warn(
+        `raftd: setPolicy has reset ${name} of tube ${tube}, which was ${JSON.stringify(value)}`,
+      );
+    }
     if (!overrides.length) return;
     this.#hooks.logger.warn(
       `raftd: the policy of tube ${tube} keeps its own ${overrides.join(", ")}; ` +

@@ -19,8 +19,15 @@ const DIGEST_LENGTH = 16;
 type Name = keyof Policy;
 type Call = <T>(request: Request<T>) => Promise<T>;
 
-/** Put a declaration in force, and return the names of the fields that stay overridden. */
-export async function declare(call: Call, tube: string, policy: Policy): Promise<Name[]> {
+interface Merge {
+  /** The fields that keep another value than the declared one. */
+  readonly overrides: Name[];
+  /** The fields that were removed, with their old values. */
+  readonly reset?: [Name, unknown][];
+}
+
+/** Put a declaration in force. */
+export async function declare(call: Call, tube: string, policy: Policy): Promise<Merge> {
   const fields = encodePolicy(policy);
   const [own, options] = [decodePolicy(fields), Object.keys(policy).map(toOption).sort()];
   const digest = hash("sha256", JSON.stringify([fields, options])).slice(0, DIGEST_LENGTH);
@@ -32,16 +39,19 @@ export async function declare(call: Call, tube: string, policy: Policy): Promise
     }
     const current = stored.fields ? decodePolicy(stored.fields) : {};
     const differences = findDifferences(own, current);
-    if (last?.digest === digest) return differences;
+    if (last?.digest === digest) return { overrides: differences };
     const overrides = differences.filter((name) => !isChanged(name, own, options, stored));
     // If many processes start together, only one of them has to write.
     if (conflictingVersion !== undefined && overrides.length === differences.length) {
-      return overrides;
+      return { overrides };
     }
     const declaration = { fields, options, digest, previousDigest: last?.digest ?? "" };
     const write = (to: Fields) => call(protocol.setPolicy(tube, to, version, declaration));
     const kept = await writeValid(write, own, current, overrides);
-    if (kept) return kept;
+    if (kept) {
+      const removed = differences.filter((name) => own[name] === undefined && !kept.includes(name));
+      return { overrides: kept, reset: removed.map((name) => [name, current[name]]) };
+    }
     conflictingVersion = version;
   }
 }

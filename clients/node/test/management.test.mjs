@@ -55,6 +55,13 @@ test("an operator's fields stay until the program changes them", async (t) => {
   assert.deepEqual(await declare({ rate: undefined }), {});
 });
 
+test("a field that another program has set is reset with a warning", async (t) => {
+  const queue = cluster.connect(t);
+  await queue.setPolicy("reset", { maxAttempts: 3, rate: 5 });
+  await queue.setPolicy("reset", { maxAttempts: 4 });
+  assert.deepEqual(queue.logged, ["raftd: setPolicy has reset rate of tube reset, which was 5"]);
+});
+
 test("an override ends with the field that it requires", async (t) => {
   const queue = cluster.connect(t);
   await queue.setPolicy("requires", { rate: 5 });
