@@ -66,6 +66,8 @@ class PutFields(NamedTuple):
         return self._replace(link_keys=link_keys)
 
     def with_default_group(self, model: Model) -> PutFields:
+        if model.jobs.get(self.parent, {}).get("tube") == self.tube:
+            return self
         return self._replace(group=groups.find_name(model, self.tube, self.group))
 
 

@@ -218,8 +218,12 @@ def job_put(queue: Queue, job: Job, put: Put | None) -> None:
 
     A framework retries a running job by putting a new job. That takes the same position, and so
     blocks an ordered group during its delay, like any other retry.
+
+    A child in its parent's tube gets no default group, in which it would wait behind its parent.
     """
-    if not (name := (put and put.group) or find_default_name(queue, job.tube)):
+    parent = queue.jobs.get(put.parent) if put is not None and put.parent else None
+    default = "" if parent and parent.tube is job.tube else find_default_name(queue, job.tube)
+    if not (name := (put and put.group) or default):
         return
     join(queue, job, name)
     if put is not None and put.is_retry and put.unique is None and queue.rules.retries_keep_place:

@@ -247,3 +247,11 @@ def test_retry_of_a_framework_keeps_the_place_in_its_group():
     assert queue.drain() == [other]
     queue.later(1_000)
     assert [id for id in queue.drain() if id != stranger] == [retry, later]
+
+
+def test_child_in_the_ordered_tube_of_its_parent_joins_no_default_group():
+    queue = Flows(mail=Policy(is_ordered=True), other=Policy(is_ordered=True))
+    parent = queue.add(open_ms=60_000)
+    near = [queue.send(parent=parent).first for _ in range(2)]
+    far = [queue.send(tube="other", parent=parent).first for _ in range(2)]
+    assert (queue.ids(), queue.ids("other")) == (near, far[:1])
