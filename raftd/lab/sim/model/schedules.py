@@ -23,6 +23,8 @@ _UPDATE_LEVEL = 10
 _INTERVALS_LEVEL = 11
 #: Feature level from which a change of the tube needs the version.
 _NAMES_LEVEL = 13
+#: Feature level from which a recurring schedule that catches up waits for room.
+_CATCH_UP_LEVEL = 13
 #: The fields of a plan: cron, zone, every_ms and at_ms.
 _TIMES, _EVERY, _AT = slice(2, 6), 4, 5
 
@@ -163,6 +165,9 @@ def tick(
                 if refusal == [capacity.JOB_TOO_BIG]:
                     schedule |= {"paused": True, "next": 0}
                     _move_to_end(model, name)
+                return
+            catches_up = schedule["plan"][6] and model.level >= _CATCH_UP_LEVEL
+            if catches_up and refusal != [capacity.JOB_TOO_BIG]:
                 return
             is_put = False
         if should_put or model.level < _CORRECTIONS_LEVEL:

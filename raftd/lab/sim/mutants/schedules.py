@@ -32,6 +32,7 @@ def _changed_schedule_starts_over(original: Any) -> Any:
 
 disable_rule("pause restarts an interval", "keeps_intervals", _SCHEDULING)
 disable_rule("schedule of another tube replaced", "protects_schedule_names", _THREE_TUBES)
+disable_rule("full tube skips an occurrence", "catches_up_after_rejections", _FULL_TUBE)
 
 
 @mutant("completed schedule forgotten", Schedules, "complete", focus=_SCHEDULING)

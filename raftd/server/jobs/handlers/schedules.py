@@ -57,9 +57,11 @@ def tick(queue: Queue, tick: Tick) -> None:
         # A one-time schedule holds space that only its job can free, so it is started work.
         payer, is_one_time = _find_owner(queue, schedule), _is_one_time(queue, schedule)
         rejection = _put(queue, schedule, payer, is_started=is_one_time) if should_put else None
-        if rejection and is_one_time:
-            # The leader repeats the tick until there is room, which cannot help an oversized job.
-            schedules.pause(schedule.name, type(rejection) is r.JobTooBig)
+        catches_up = schedule.plan.puts_missed and queue.rules.catches_up_after_rejections
+        # The leader repeats the tick until there is room, which cannot help an oversized job.
+        is_too_big = type(rejection) is r.JobTooBig
+        if rejection and (is_one_time or (catches_up and not is_too_big)):
+            schedules.pause(schedule.name, is_too_big)
             return
         if tick.puts or not supports_corrections:
             schedule.last_ms = tick.due_ms

@@ -163,6 +163,8 @@ class Rules(Struct, frozen=True):
     skips_handled_jobs: Annotated[bool, Since(13)]
     #: The tube of a schedule changes only if the request has the schedule's version.
     protects_schedule_names: Annotated[bool, Since(13)]
+    #: A recurring schedule that catches up waits for room for its job.
+    catches_up_after_rejections: Annotated[bool, Since(13)]
     #: In an ordered tube, the jobs that are put without a group form one group.
     has_default_group: Annotated[bool, Since(13)]
     #: A framework's retry takes the place of the failed job in its group.

@@ -25,14 +25,15 @@ MISSED_AFTER_MS = 60_000
 _SCHEDULES_PER_POLL = 10
 
 #: The first and the longest delay in milliseconds before retrying a schedule that is still due:
-#: a one-time schedule whose job was rejected, or a schedule that this node cannot evaluate.
+#: it waits for room for its job, or this node cannot evaluate it.
 _FIRST_RETRY_MS, _MAX_RETRY_MS = 250, 30_000
 
 
 class _Retry(NamedTuple):
-    """The monotonic time of the next attempt on a version of a schedule, and the delay until it."""
+    """The monotonic time of the next attempt on an occurrence, and the delay until it."""
 
     version: int
+    due_ms: int
     at_ms: int
     delay_ms: int
 
@@ -82,7 +83,7 @@ class ScheduleProposals:
             name: retry
             for name, retry in self._retries.items()
             if (schedule := schedules.by_name.get(name))
-            and schedule.version == retry.version
+            and (schedule.version, schedule.next_ms) == (retry.version, retry.due_ms)
             and schedule.next_ms <= wall_ms
             and not schedule.is_paused
         }
@@ -97,7 +98,7 @@ class ScheduleProposals:
         last = self._retries.get(schedule.name)
         delay_ms = min(2 * last.delay_ms, _MAX_RETRY_MS) if last else _FIRST_RETRY_MS
         at_ms = self._raft.now_ms + delay_ms
-        self._retries[schedule.name] = _Retry(schedule.version, at_ms, delay_ms)
+        self._retries[schedule.name] = _Retry(schedule.version, schedule.next_ms, at_ms, delay_ms)
 
     def _recalculate(self, machine: StateMachine, budget: int) -> None:
         """Recalculate up to `budget` schedules after a leader change or a clock jump."""
@@ -137,7 +138,7 @@ class ScheduleProposals:
             if not try_propose(self._raft, encode_payload(tick)):
                 return False
             self._proposed_indexes[schedule.name] = self._raft.log.last_index
-            if tick.puts and schedule.plan.at_ms:
+            if tick.puts and (schedule.plan.at_ms or schedule.plan.puts_missed):
                 self._plan_retry(schedule)
         return True
 

@@ -182,6 +182,16 @@ def test_occurrences_of_a_full_tube_are_skipped():
     assert queue.daily.skipped == 1
 
 
+@pytest.mark.parametrize(("level", "next_ms", "skipped"), [(12, 3_000, 1), (13, 2_000, 0)])
+def test_a_schedule_that_catches_up_waits_for_room(level, next_ms, skipped):
+    queue = Schedules(mail=Policy(max_jobs=1))
+    queue.machine.level = level
+    queue.plan(puts_missed=True)
+    queue.tick(0, 1_000)
+    assert [queue.tick(1_000, 2_000), queue.tick(2_000, 3_000)] == [1, 0]
+    assert (queue.daily.next_ms, queue.daily.skipped) == (next_ms, skipped)
+
+
 @pytest.mark.parametrize("over", ["line", "ask"])
 def test_versions_prevent_conflicting_changes(over):
     queue = Schedules()

@@ -273,6 +273,21 @@ def test_one_time_schedule_waits_for_room_with_few_entries():
     assert not node.machine.schedules.by_name
 
 
+def test_recurring_schedule_waits_for_room_with_few_entries_and_then_catches_up():
+    clocks = Clocks()
+    client, node = Client(clocks, 1), clocks[1]
+    number = client.session.number
+    client.submit(c.SetPolicies(number, [PolicyChange("t", Policy(max_jobs=1))]))
+    clocks.plan(every_ms=200, puts_missed=True)
+    last = node.raft.log.last_index
+    clocks.run(5_000)
+    assert node.raft.log.last_index - last <= 6
+    assert (beat(clocks).put, beat(clocks).skipped) == (1, 0)
+    client.submit(c.SetPolicies(number, [PolicyChange("t", None)]))
+    assert clocks.run(8_000, lambda: beat(clocks).next_ms > clocks.wall_s(1) * 1000)
+    assert beat(clocks).skipped == 0
+
+
 def test_waiting_schedules_do_not_delay_others():
     clocks = Clocks()
     client = Client(clocks, 1)
