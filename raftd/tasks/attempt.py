@@ -15,7 +15,6 @@ from raftd.tasks.workflows.branches import Branches
 from raftd.tasks.workflows.journal import Effect
 from raftd.tasks.workflows.workflow import Workflow
 from raftd.work import DeadLetter, Snooze
-from raftd.work.control import is_own_thread
 from raftd.work.integrations.transactions import find_transactions
 
 _current: ContextVar[RunningTask | None] = ContextVar("raftd_task", default=None)
@@ -194,22 +193,13 @@ def collect_put(put: Put) -> None:
     block.add_on_commit(put)
 
 
-def _find_own_task(call: str) -> RunningTask | None:
-    """Raises RuntimeError. raftd's threads are exempt, because they run the filters of the log."""
-    if (task := _current.get()) is None and has_lost_context() and not is_own_thread():
-        raise RuntimeError(
-            f"{call}() was called in a thread that lacks the context of its task; call it in the "
-            "task, or start the thread's function with contextvars.copy_context().run"
-        )
-    return task
-
-
 def current_job() -> RunningJob | DirectCall:
     """Return the job of the running task, to report progress or to check for a cancellation.
 
-    Raises RuntimeError in a thread that a task has started without its context variables.
+    Outside of a task, return a stand-in with the ID 0. A thread is part of a task only if it has
+    the task's context variables, as with `asyncio.to_thread` or `contextvars.copy_context().run`.
     """
-    task = _find_own_task("current_job")
+    task = _current.get()
     return DirectCall() if task is None else task.job
 
 
@@ -217,5 +207,5 @@ def current_failure() -> FailureInfo | None:
     """Return why the running job has died, in a task that is the `dead_letter` of another task.
 
     Return None if the job was put directly, or if no task of the application names this task."""
-    task = _find_own_task("current_failure")
+    task = _current.get()
     return None if task is None else task.failure

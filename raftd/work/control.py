@@ -36,11 +36,5 @@ class ControlLoop:
                     self.events.get(timeout=wait_s)()
 
 
-def start_daemon(target: Callable[[], object], name: str = "daemon") -> None:
-    threading.Thread(target=target, name=f"raftd {name}", daemon=True).start()
-
-
-def is_own_thread() -> bool:
-    """Return whether the current thread is the main thread, or one of the worker or a client."""
-    thread = threading.current_thread()
-    return thread is threading.main_thread() or thread.name.startswith("raftd ")
+def start_daemon(target: Callable[[], object], name: str | None = None) -> None:
+    threading.Thread(target=target, name=name, daemon=True).start()
