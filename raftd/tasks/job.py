@@ -36,9 +36,13 @@ _MAX_ID = 2**63 - 1
 #: A position behind all values of a step, so that a read returns only the job's tube.
 _SKIP_ALL = 2**32 - 1
 _DEADLOCK = (
-    "result() would wait for a job of {}, which needs a slot of the same worker, so a burst of "
-    "jobs would stop the worker; put the job with spawn(), whose result() waits without a slot"
+    "the job of {} has not ended, and result() holds a slot of the worker that it needs; put the "
+    "job with spawn(), whose result() waits without a slot, or serve it with a separate worker"
 )
+
+
+class _FinalTimeout(TimedOut, DeadLetter):
+    """A timeout that a task can catch, but that is not retried."""
 
 
 class TaskFailed(RaftdError):
@@ -106,6 +110,7 @@ class TaskJob[R]:
         id: int,
         is_new: bool,
         unique: Key | None = None,
+        has_key: bool = False,
     ) -> None:
         if not 0 < id <= _MAX_ID:
             raise NotFound(f"task {tube} has no job {id}")
@@ -113,6 +118,8 @@ class TaskJob[R]:
         #: Whether the put has created this job. It is false if the put has found or replaced a job
         #: with its `unique` key or repeated an earlier put with its `key`, and for `Task.job`.
         self.is_new = is_new
+        #: Whether another attempt of the calling task would put another job.
+        self._would_repeat = is_new and not has_key
         self._clients = clients
         self._tube = tube
         self._codec = codec
@@ -132,7 +139,8 @@ class TaskJob[R]:
         the job is not affected.
 
         In a task, use `Task.spawn` instead. Waiting tasks could occupy all slots of their worker,
-        so a wait without a timeout for a job of the same worker raises an error.
+        so a wait without a timeout for a job of the same worker raises an error. An uncaught
+        timeout of such a wait makes the task's job dead if a retry would put another job.
         """
         client = await self._clients.find_async()
         with self._prevent_deadlock(timeout) as timeout:
@@ -150,19 +158,21 @@ class TaskJob[R]:
         """Yield the timeout for a wait. A task can read the result of a job that has ended."""
         attempt = current_attempt.get()
         if (
-            timeout is not None
-            or not isinstance(attempt, FunctionAttempt)
+            not isinstance(attempt, FunctionAttempt)
             or attempt.has_ended
             or self._tube not in attempt.tubes
         ):
             yield timeout
-        elif self.is_new:  # each retry would put another job
-            raise DeadLetter(_DEADLOCK.format(self._tube))
-        else:
-            try:
-                yield 0
-            except TimedOut:
-                raise RuntimeError(_DEADLOCK.format(self._tube)) from None
+            return
+        problem = _DEADLOCK.format(self._tube)
+        if timeout is None and self._would_repeat:
+            raise DeadLetter(problem)
+        try:
+            yield timeout or 0
+        except TimedOut:
+            if timeout is None:
+                raise RuntimeError(problem) from None
+            raise (_FinalTimeout if self._would_repeat else TimedOut)(problem) from None
 
     async def status(self) -> TaskStatus[R]:
         """Return the job's state, progress and result, without waiting for its end.

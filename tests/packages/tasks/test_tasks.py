@@ -6,7 +6,7 @@ import pickle
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, nullcontext
-from contextvars import Context, copy_context
+from contextvars import copy_context
 from datetime import UTC, datetime
 from zoneinfo import ZoneInfo
 
@@ -370,16 +370,41 @@ def test_task_can_wait_with_a_timeout_or_for_another_worker(app):
     assert job.result_sync(20) == 2
 
 
-def test_thread_without_the_context_of_its_task_has_no_job(app):
-    @app.task
-    def fan_out() -> list[int]:
-        with ThreadPoolExecutor() as pool:
-            for call in current_job, current_failure:
-                with pytest.raises(RuntimeError, match="lacks the context of its task"):
-                    pool.submit(call).result()
-            in_thread = pool.submit(copy_context().run, current_job).result()
-        return [in_thread.id, Context().run(current_job).id]  # as in a filter of the worker's log
+def test_timeout_does_not_repeat_a_job_of_the_same_worker(app):
+    charges = []
+    charge = app.task(name="charge")(lambda: charges.append(1))
 
-    job = fan_out.put_sync()
+    @app.task(backoff=[600])
+    def order(key: str | None) -> None:
+        (charge.using(key=key) if key else charge).put_sync().result_sync(0.01)
+
+    jobs = order.put_sync(None), order.put_sync(f"{app.name}-order")
+    list_outcomes(app)
+    plain, keyed = (job.status_sync() for job in jobs)
+    assert (plain.state, plain.attempts, "with spawn()" in plain.error) == ("dead", 1, True)
+    assert (keyed.state, keyed.attempts, len(charges)) == ("waiting", 1, 2)
+
+
+def test_ordered_task_can_wait_for_children_in_its_own_tube(app):
+    @app.task(ordered=True)
+    async def descend(depth: int) -> int:
+        return 1 + await (await descend.spawn("child", depth - 1)).result() if depth else 0
+
+    jobs = descend.put_sync(2), descend.put_sync(0)
     run_tasks(app.url, app)
+    assert [job.status_sync().result for job in jobs] == [2, 0]
+
+
+def test_background_thread_can_call_current_job_while_a_task_runs(app):
+    with ThreadPoolExecutor(1) as background:
+        background.submit(int).result()
+
+        @app.task
+        def fan_out() -> list[int]:
+            assert background.submit(current_failure).result() is None
+            own = background.submit(copy_context().run, current_job).result()
+            return [own.id, background.submit(current_job).result().id]
+
+        job = fan_out.put_sync()
+        run_tasks(app.url, app)
     assert job.result_sync(20) == [job.id, 0]
