@@ -14,7 +14,7 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from raftd.client import NotFound
+from raftd.client import NotFound, internal
 from raftd.tasks import (
     App,
     DeadLetter,
@@ -451,10 +451,12 @@ def test_no_step_starts_after_the_end_of_the_attempt(app, queue, effects, cause,
         job = current_job()
         if cause == "cancellation":
             queue.cancel(job.id)
+        else:  # a short limit could expire before the step begins
+            internal.expire_attempt(job, 0.05)
         wait_for(lambda: job.cancelled or job.lost)
         effects.run("charge")
 
-    @app.task(max_attempts=1, time_limit_s=0.05 if cause == "time limit" else 60)
+    @app.task(max_attempts=1, time_limit_s=60)
     def pay() -> None:
         with suppress(Exception):
             step_sync("charge", charge)
