@@ -19,9 +19,7 @@ ERROR = "error:"
 #: A final failure that the task has handled, as JSON: `error`, `kind`, and a child's `outcome`.
 #: `after` is the number of checkpoints that were stored before the failure.
 FAILURE = "failure:"
-#: The failure of a wait for a signal that the task has cancelled. An empty signal follows it.
-ABANDONED = b'{"error":"the wait was cancelled","outcome":"cancelled"}'
-#: The mark that a step or a child runs for an exception that is not stored. It has the error.
+#: The mark that a step or a child has run for an exception that made the job dead, with its error.
 CLEANUP = "cleanup:"
 #: The value of a signal, as JSON. It is empty if the wait has ended without a value.
 SIGNAL = "signal:"

@@ -5,7 +5,6 @@ import re
 import shlex
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from itertools import pairwise
 from typing import Literal
 
 import msgspec
@@ -105,12 +104,6 @@ class _Timeline:
         #: The signals, and the deadlines whose waits have not ended.
         self._signals: dict[tuple[str, int], TimelineRow] = {}
         self._deadlines: dict[tuple[str, int], TimelineRow] = {}
-        #: The signals whose waits the task has cancelled.
-        self._abandoned = {
-            first.name
-            for first, second in pairwise(stored)
-            if first.prefix == names.FAILURE and second == names.Name(names.SIGNAL, first.name)
-        }
         #: The last death, and the tries that it has ended.
         self._death: TimelineRow | None = None
         self._interrupted: list[TimelineRow] = []
@@ -130,8 +123,6 @@ class _Timeline:
                 self._begin_try(name, time_s).state = "started"
             case names.ERROR:
                 _end(self._begin_try(name, time_s), "failed", time_s, _to_error(value))
-            case names.FAILURE if name.name in self._abandoned:
-                pass
             case names.FAILURE:
                 known = self._children.get(key) or self._steps.get(key) or self._signals.get(key)
                 row = known or self._begin_try(name, time_s)
@@ -146,8 +137,7 @@ class _Timeline:
                 self._drop_deadline(name.name)
                 self._deadlines[key] = self._append(name, "wait", time_s)
             case names.SIGNAL | names.TIMEOUT:
-                empty: StepState = "abandoned" if name.name in self._abandoned else "elapsed"
-                state: StepState = "received" if checkpoint.size_bytes else empty
+                state: StepState = "received" if checkpoint.size_bytes else "elapsed"
                 _end(self._end_wait(name, time_s), state, time_s, value)
             case names.UNREAD:
                 self._append(name, "wait", time_s).state = "unread"

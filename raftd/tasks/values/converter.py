@@ -18,8 +18,8 @@ from raftd.tasks.values.extra_types import USE_AN_ID, from_basic, to_basic, to_p
 from raftd.tasks.values.hints import NoJsonForm, list_field_types, needs_pydantic
 from raftd.tasks.values.models import create_model_functions
 
-#: The beginning of traits that have only checksums. Most steps need not decode them.
-_WITHOUT_VALUE = b'{"checksums"'
+#: The beginning of traits that have only a checksum. Most steps need not decode them.
+_WITHOUT_VALUE = b'{"checksum"'
 
 
 class Converter:
@@ -63,10 +63,10 @@ class Converter:
             raise ValueError(f"{problem}: {errors[0]}; convert it first, or correct the annotation")
         raise errors[0]
 
-    def dump(self, value: object, name: str, checksums: Sequence[int] = ()) -> bytes:
-        """Return the JSON of a checkpoint. It carries the traits of the value, and `checksums`."""
+    def dump(self, value: object, name: str, checksum: str = "") -> bytes:
+        """Return the JSON of a checkpoint. It carries the traits of the value, and `checksum`."""
         data, found = self.encode(value, name)
-        return traits.attach(data, checksums, found)
+        return traits.attach(data, checksum, found)
 
     def load(self, body: bytes) -> Any:
         """Do the same as `decode`, and restore the traits that the checkpoint carries."""

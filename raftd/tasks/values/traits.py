@@ -8,13 +8,13 @@ JSON omits them, so they travel beside the body, as a tree with only the parts t
   mapping are its pairs.
 
 The tree of a call is a JSON object with the traits of its arguments, compressed if it is large.
-That of a checkpoint has the traits of its `value`, and the `checksums` of a step's or child's call.
+That of a checkpoint has the traits of its `value`, and the `checksum` of a step's or child's call.
 Workers of later versions read this format. They skip traits that no longer fit the annotation.
 """
 
 import re
 import zlib
-from collections.abc import Iterator, Mapping, MutableMapping, Sequence, Set
+from collections.abc import Iterator, Mapping, MutableMapping, Set
 from datetime import datetime, time
 from functools import lru_cache
 from itertools import groupby
@@ -67,11 +67,15 @@ def encode(traits: dict[str, Any]) -> bytes:
     return data if len(data) <= FREE_TRAITS_BYTES else zlib.compress(data)
 
 
-def attach(body: bytes, checksums: Sequence[int], value: Any = None) -> bytes:
-    """Return the body of a checkpoint with `checksums` and with the traits of its `value`."""
+def attach(body: bytes, checksum: str, value: Any = None) -> bytes:
+    """Return the body of a checkpoint with `checksum` and with the traits of its `value`."""
     if value:
-        return TaskBody(body, encode({"value": value, "checksums": checksums}))
-    return TaskBody(body, msgspec.json.encode({"checksums": checksums})) if checksums else body
+        return TaskBody(body, encode({"value": value, "checksum": checksum}))
+    return TaskBody(body, msgspec.json.encode({"checksum": checksum})) if checksum else body
+
+
+def find_checksum(body: bytes) -> str:
+    return decode(body.traits).get("checksum", "") if type(body) is TaskBody else ""
 
 
 def decode(data: bytes) -> Any:

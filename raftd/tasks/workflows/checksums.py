@@ -1,61 +1,60 @@
 """Checksums that tell the calls of a loop apart, because a repeated name has only its number.
 
 Arguments can be any objects, so a checksum covers only their *keys*: simple values, IDs, and the
-first keys in a sequence or a record. It has 16 bits, and so reveals little about a secret.
+first keys in a sequence or a record.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import date
 from decimal import Decimal
 from enum import Enum
 from functools import partial
+from hashlib import blake2b
 from itertools import islice
 from pathlib import PurePath
 from types import MethodType
 from typing import Any
 from uuid import UUID
-from zlib import crc32
 
-from raftd.client.calls.arguments import TaskBody
 from raftd.common.json_values import is_model, list_field_names
-from raftd.tasks.values import traits
 
 _SIMPLE = int, str, float, bytes, UUID, date, Decimal, Enum, PurePath
 #: The limits for one argument. A growing list must not make each replay slower.
 _MAX_KEYS = 8
 _MAX_DEPTH = 2
-#: The limit for one call, which keeps its traits small.
-_MAX_CHECKSUMS = 256
 
 
-def compute_checksums(
+def compute_checksum(
     function: Callable[..., object] | None, args: Iterable[object], kwargs: Mapping[str, object]
-) -> list[int]:
-    """Return the checksums of the arguments, with those of a partial and the object of a method."""
-    checksums = []
+) -> str:
+    """Return the checksum of a call, or "" if it has no keys."""
+    if not (keys := _list_call_keys(function, args, kwargs)):
+        return ""
+    return blake2b(b"\0".join(map(_to_bytes, keys)), digest_size=8).hexdigest()
+
+
+def _list_call_keys(
+    function: Callable[..., object] | None, args: Iterable[object], kwargs: Mapping[str, object]
+) -> list[object]:
+    """Return the keys of the arguments, with those of a partial and the object of a method."""
+    keys: list[object] = []
     for value in (*args, *kwargs.values()) if kwargs else args:
         if isinstance(value, _SIMPLE):
-            checksums.append(_to_checksum(value))
+            keys.append(value)
         else:
-            checksums += map(_to_checksum, islice(_list_keys(value, _MAX_DEPTH), _MAX_KEYS))
+            keys += islice(_list_keys(value, _MAX_DEPTH), _MAX_KEYS)
     if isinstance(function, partial):
-        checksums += compute_checksums(function.func, function.args, function.keywords)
+        keys += _list_call_keys(function.func, function.args, function.keywords)
     elif isinstance(function, MethodType):  # it can change the fields of its object
-        checksums += map(_to_checksum, _list_keys(function.__self__, 0))
-    return checksums[:_MAX_CHECKSUMS]
+        keys += _list_keys(function.__self__, 0)
+    return keys
 
 
-def has_other_checksums(body: bytes, checksums: Sequence[int]) -> bool:
-    """Return whether a checkpoint has a checksum that is not in `checksums`."""
-    stored = traits.decode(body.traits).get("checksums", ()) if type(body) is TaskBody else ()
-    return not set(stored).issubset(checksums)
-
-
-def _to_checksum(key: object) -> int:
+def _to_bytes(key: object) -> bytes:
     if isinstance(key, int):  # `str` rejects very large numbers
-        key = b"%x" % key
-    return crc32(key if isinstance(key, bytes) else str(key).encode("utf-8", "ignore")) & 0xFFFF
+        return b"%x" % key
+    return key if isinstance(key, bytes) else str(key).encode("utf-8", "ignore")
 
 
 def _list_keys(value: Any, depth: int) -> Iterator[object]:

@@ -80,12 +80,16 @@ def find_final_error(
         if isinstance(error, InvalidSignal):
             remedy = _HANDLED_SIGNAL if error.key in journal.stored else error.remedy
             return FinalError(DeadLetter(f"{error}; {remedy}"))
-    if isinstance(raised, Exception) and not isinstance(raised, VERDICTS):
-        handled = {id(leaf) for each in cleaned_up for leaf in list_leaves(each)}
-        if any(id(origin) in handled for origin in _list_origins(raised)):
-            # A retry would continue after the cleanup.
-            return FinalError(DeadLetter(raised), is_cleaned_up=True)
+    is_error = isinstance(raised, Exception) and not isinstance(raised, VERDICTS)
+    if is_error and has_escaped(cleaned_up, raised):  # a retry would continue after the cleanup
+        return FinalError(DeadLetter(raised), is_cleaned_up=True)
     return None
+
+
+def has_escaped(handled: list[BaseException], raised: BaseException) -> bool:
+    """Return whether `raised` is one of the exceptions in `handled`, or was raised in its place."""
+    leaves = {id(leaf) for each in handled for leaf in list_leaves(each)}
+    return any(id(origin) in leaves for origin in _list_origins(raised))
 
 
 def is_repeatable(error: BaseException) -> bool:

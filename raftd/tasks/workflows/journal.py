@@ -4,7 +4,7 @@ This module has no I/O and no clock.
 """
 
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import IntEnum, auto
 from heapq import heappop, heappush
@@ -72,8 +72,8 @@ class Operation(msgspec.Struct, eq=False):
     kind: Kind
     name: str
     use: int = 1
-    #: The checksums of the arguments of a step or a child.
-    checksums: Sequence[int] = ()
+    #: The checksum of the arguments of a step or a child, if they can identify an item.
+    checksum: str = ""
     #: The checkpoints that end it, and the one with which it has returned. For a step or a result,
     #: the first has its value, and the second its failure.
     keys: tuple[str, ...] = ()
@@ -144,8 +144,8 @@ class AttemptJournal:
         self.inherited: set[tuple[str, int]] = set()
         #: The names and numbers of the cleanups in earlier attempts, and the errors behind them.
         self.cleanups: dict[tuple[str, int], bytes] = {}
-        #: The cancelled waits for signals, until `close_signals`.
-        self.abandoned: list[Operation] = []
+        #: The numbers of the calls in earlier attempts, by name and checksum.
+        self.calls: dict[tuple[str, str], int] = {}
         #: The names and numbers of the signals that have a value.
         self._signals: list[tuple[str, int]] = []
         #: The step and the exception that end the attempt as soon as no step is running.
@@ -177,6 +177,8 @@ class AttemptJournal:
         if self.unsaved.pop(key, None) is None and prefix in _RETURNED:
             self._unreturned[key] = None
         if prefix not in _FROM_OUTSIDE:
+            if use > self._uses.get(name, 0) and (checksum := traits.find_checksum(body)):
+                self.calls[name, checksum] = use
             if self._is_dead_letter:
                 self._since_death.append((name, use))
             elif use > self._uses.get(name, 0):
@@ -217,24 +219,6 @@ class AttemptJournal:
         use = self._uses[name] = self._uses.get(name, 0) + 1
         self.unreached.pop((name, use), None)
         return use
-
-    def is_repeated(self, name: str) -> bool:
-        """Return whether this attempt or an earlier one has used a name twice."""
-        return self._uses.get(name, 0) > 1 or (name, 2) in self.unreached
-
-    def abandon(self, wait: Operation) -> None:
-        """Record that the function has cancelled its wait for a signal without `repeats`."""
-        self.abandoned.append(wait)
-        for key in wait.name_for(names.FAILURE), *wait.keys:
-            self._unreturned.pop(key, None)
-
-    def close_signals(self) -> None:
-        """Let the senders of the abandoned signals fail. Call this only if the function goes on."""
-        while self.abandoned:
-            if (wait := self.abandoned.pop()).keys[0] not in self.stored:
-                if (failure := wait.name_for(names.FAILURE)) not in self.stored:
-                    self.unsaved[failure] = names.ABANDONED
-                self.unsaved[wait.keys[0]] = b""
 
     def count_unread(self) -> dict[str, int]:
         """Return the number of values that the function has not received, by signal."""
@@ -409,7 +393,7 @@ class AttemptJournal:
             assert value is not None
             key = operation.keys[1]
             body = msgspec.json.encode(msgspec.structs.replace(value, after=len(self.stored)))
-            body = traits.attach(body, operation.checksums)
+            body = traits.attach(body, operation.checksum)
         self.unsaved.setdefault(key, body)
         return self._return(operation, key)
 

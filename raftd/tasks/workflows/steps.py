@@ -10,11 +10,13 @@ from raftd.client.errors import describe_error
 from raftd.client.internal import Wakeup, policy_document
 from raftd.client.internal import checkpoint_names as names
 from raftd.client.verdicts import limit_delay_s
+from raftd.tasks.values import traits
 from raftd.tasks.workflows import time_limits
 from raftd.tasks.workflows.journal import AttemptJournal, Operation, State
 from raftd.tasks.workflows.store import JournalStore
 from raftd.tasks.workflows.time_limits import StepCall
 from raftd.tasks.workflows.tries import (
+    NO_TRIES,
     SNOOZED,
     StepInterrupted,
     StepSettings,
@@ -78,13 +80,9 @@ class StepRunner:
         if self._journal.unsaved:
             await store.save_unsaved()
         # After a failed attempt, the mark of a plain step shows where the next one has crashed.
-        # That of a second use shows that the name repeats, even if the step fails.
-        is_marked = options.counts_crashes or (
-            (job.attempts or step.use == 2) and store.stores_tries
-        )
+        is_marked = options.counts_crashes or (job.attempts and store.stores_tries)
         if is_marked and not (tries.is_open or tries.is_poll):
-            await store.save(step.name_for(names.START, tries.number), b"")
-            tries = tries._replace(is_open=True)
+            tries = await self._mark_start(step, tries)
         policy = None
         if job.time_limit or options.time_limit_s:
             policy = await store.read_policy() if options.counts_crashes else None
@@ -109,6 +107,11 @@ class StepRunner:
             raise Snooze(0)  # the function may have given up halfway
         await store.save(step.keys[0], body, self._turns.now() - began_s, options.keep)
 
+    async def _mark_start(self, step: Operation, tries: Tries) -> Tries:
+        mark = traits.attach(b"", step.checksum)
+        await self._store.save(step.name_for(names.START, tries.number), mark)
+        return tries._replace(is_open=True)
+
     async def _call_within(self, call: StepCall, limit_s: float) -> bytes:
         if self._turns.is_async:
             return await time_limits.call_in_loop(call, limit_s)
@@ -124,6 +127,8 @@ class StepRunner:
         if is_burial or store.is_stopped or self._journal.error is not None:
             raise error
         step.error = error
+        if step.use > 1 and step.checksum and tries == NO_TRIES and store.stores_tries:
+            tries = await self._mark_start(step, tries)  # the item may have moved in the next try
         if isinstance(error, Snooze):
             if (tries.failures or tries.is_open or job.attempts) and store.stores_tries:
                 await store.save(step.name_for(names.ERROR, tries.number), SNOOZED)

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 
@@ -141,9 +141,9 @@ class JournalStore:
             await self.save_unsaved()
         await self._write(key, value, run_s, is_kept)
 
-    async def save_child(self, key: str, child: Successor, checksums: Sequence[int]) -> None:
-        """Put a child, and store its id and `checksums`. This does not wait for room."""
-        await self._write(key, traits.attach(b"", checksums), child=child)
+    async def save_child(self, key: str, child: Successor, checksum: str) -> None:
+        """Put a child, and store its id and `checksum`. This does not wait for room."""
+        await self._write(key, traits.attach(b"", checksum), child=child)
 
     def save_in_background(self, key: str, value: bytes) -> None:
         """Send a checkpoint from any thread, ahead of the attempt's outcome."""

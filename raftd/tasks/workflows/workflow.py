@@ -21,7 +21,6 @@ from raftd.tasks.context_variables import reset_variable
 from raftd.tasks.middleware import RunningJob
 from raftd.tasks.workflows import ending
 from raftd.tasks.workflows.branches import Branches, scope
-from raftd.tasks.workflows.checksums import has_other_checksums
 from raftd.tasks.workflows.errors import Cancelled, Halted, InvalidSignal, StepFailed
 from raftd.tasks.workflows.journal import (
     AttemptJournal,
@@ -49,13 +48,13 @@ _INHERITED_NAME = (
     "steps of a dead_letter task their own names"
 )
 _SECOND_WAIT = (
-    "the job has already waited for the signal {!r}; for a series of values, or to wait again "
-    "after a timeout or a cancellation, declare it with repeats=True"
+    "the job has already waited for the signal {!r}; for a series of values, declare it with "
+    "repeats=True"
 )
-_OTHER_ARGUMENTS = (
-    "use {1} of the name {0!r} had other arguments in an earlier attempt, so its stored result may "
-    "belong to another item; compute the items and the arguments of a loop in a step, or add a key "
-    "of the item to the name"
+_SHIFTED_ITEM = (
+    "use {} of the name {!r} has the arguments that use {} had in an earlier attempt, so an item "
+    "would be skipped or repeated; compute the items of a loop in a step, or add a key of the item "
+    "to the name"
 )
 _REPEATED_EFFECT = (
     "{} is outside of steps, so it would be repeated after the wait for {}; move it into a step"
@@ -66,7 +65,7 @@ _SKIPPED_CLEANUP = (
 )
 _CLEANED_UP = "the failure is final, because a step has run for it in `except` or `finally`"
 _LEFT_CLEANUP = (
-    "an earlier attempt has begun {!r} in `except` or `finally`, so the job cannot continue as if "
+    "an earlier attempt has run {!r} in `except` or `finally`, so the job cannot continue as if "
     "nothing had failed; put a new job. The error was: {}"
 )
 _EARLY_CLEANUP = (
@@ -116,9 +115,11 @@ class Workflow:
         #: The exceptions behind the failures, and those whose handlers have called a step.
         self._causes: dict[StepFailed, Exception] = {}
         self._cleaned_up: list[BaseException] = []
-        #: The names whose first use has returned the outcome of a call with other arguments.
-        self._changed_names: set[str] = set()
-        self._has_raised_cancelled = self._has_put_in_cleanup = False
+        #: The steps and children that were called for exceptions of the function's own code.
+        self._handlers: list[Operation] = []
+        #: The names and checksums of the calls so far.
+        self._calls: set[tuple[str, str]] = set()
+        self._has_raised_cancelled = self._has_put_in_cleanup = self._has_failed_cleanup = False
         #: Whether an operation has met the worker's interruption, and why one could not work.
         self._has_halted = False
         self._pause: Callable[[], Snooze] | None = None
@@ -178,8 +179,6 @@ class Workflow:
         if is_exclusive and not self._turns.may_use(name):
             self.reject("", _CONCURRENT_NAME.format(name))
         operation = Operation(kind, name, use or self._journal.claim(name))
-        if name in self._changed_names and operation.has_effect:
-            self.reject("", _OTHER_ARGUMENTS.format(name, 1))
         if (name, operation.use) in self._journal.inherited:
             self.reject("", _INHERITED_NAME.format(name))
         operation.is_late = self._turns.has_ended
@@ -190,13 +189,26 @@ class Workflow:
                 self._cleaned_up.append(handled)
             if operation.has_effect and isinstance(handled, Exception):
                 operation.cause = None if ending.is_repeatable(handled) else handled
+            if operation.cause is not None:
+                self._handlers.append(operation)
         elif self._journal.is_cancelled and (operation.has_effect or self._has_raised_cancelled):
             operation.is_cleanup = self._turns.is_in_finally()
         return operation
 
+    def identify(self, operation: Operation, checksum: str) -> None:
+        """Give a step or a child its checksum. Reject it if that is stored for another use.
+
+        Arguments that this attempt has already used with the name do not identify an item.
+        """
+        if checksum and (call := (operation.name, checksum)) not in self._calls:
+            self._calls.add(call)
+            operation.checksum = checksum
+            use = self._journal.calls.get(call, operation.use)
+            if use != operation.use and not self.is_cancelled:
+                self.reject("", _SHIFTED_ITEM.format(operation.use, operation.name, use))
+
     async def _perform(self, operation: Operation, work: Callable[[], Awaitable[None]]) -> bytes:
         """Return the checkpoint that ends an operation. Call `work` whenever it has a turn."""
-        is_replayed = True
         try:
             while True:
                 if self._store.is_stopped:
@@ -205,7 +217,6 @@ class Workflow:
                 await self._turns.take(operation)
                 if operation.state is State.RETURNED:
                     break
-                is_replayed = False
                 await self._work(operation, work)
             if operation.key == names.CANCEL:
                 self._has_raised_cancelled = True
@@ -214,13 +225,7 @@ class Workflow:
             self._turns.leave(operation, error)
             raise
         self._turns.leave(operation, None)
-        body = self._journal.find(operation.key) or b""
-        # The outcome of another call is a mistake once it is known that the name repeats.
-        if is_replayed and operation.checksums and has_other_checksums(body, operation.checksums):
-            if self._journal.is_repeated(operation.name):
-                self.reject("", _OTHER_ARGUMENTS.format(operation.name, operation.use))
-            self._changed_names.add(operation.name)
-        return body
+        return self._journal.find(operation.key) or b""
 
     async def _work(self, operation: Operation, work: Callable[[], Awaitable[None]]) -> None:
         if pause := self._store.find_pause(needs_room=operation.has_effect):
@@ -230,10 +235,6 @@ class Workflow:
         if journal.unreached and (error := self._find_wrong_path(operation)):
             journal.abort("", error)
             return
-        if journal.abandoned:
-            journal.close_signals()
-        if operation.cause is not None:
-            self._mark_cleanup(operation, operation.cause)
         outer = scope.set(None) if self.is_async else None
         try:
             await work()
@@ -257,12 +258,6 @@ class Workflow:
                 return DeadLetter(_LEFT_CLEANUP.format(name, error.decode(errors="replace")))
         return None
 
-    def _mark_cleanup(self, operation: Operation, cause: Exception) -> None:
-        key = operation.name_for(names.CLEANUP)
-        if key not in self._journal.stored and self._store.stores_tries:
-            text = describe_error(cause)[:MAX_ERROR_LENGTH]
-            self._journal.unsaved[key] = text.encode(errors="replace")
-
     async def step(self, step: Operation, call: StepCall, options: StepSettings) -> bytes:
         """Return the stored result of a step, which `call` computes. Raises StepFailed."""
         name, use = step.name, step.use
@@ -272,6 +267,7 @@ class Workflow:
         body = await self._perform(step, partial(self._steps.run, step, call, options))
         if step.key == step.keys[0]:
             return body
+        self._has_failed_cleanup |= step.is_cleanup and step.key not in self._journal.stored
         failure = decode_failure(body)
         error = StepFailed(step.name, failure.error, failure.kind)
         if step.error is not None:
@@ -292,10 +288,12 @@ class Workflow:
             await self._mark_mailbox(wait)
         wait.keys = (wait.name_for(names.TIMEOUT) if repeats else names.SIGNAL + name,)
         wait.is_mailbox = repeats
-        if repeats:
-            body = await self._wait(wait, names.SIGNAL + name, timeout_s)
-        else:
-            body = await self._wait_once(wait, timeout_s)
+        body = await self._wait(wait, names.SIGNAL + name, timeout_s)
+        if not repeats:
+            if name in self._awaited_signals:
+                self.reject("", _SECOND_WAIT.format(name))
+            self._awaited_signals.add(name)
+            journal.read_signals.update({name: 1} if body else {})
         # Once the function has handled an invalid value, a replacement must not change its path.
         key = wait.name_for(names.FAILURE)
         if (failure := journal.find(key)) is None:
@@ -306,26 +304,6 @@ class Workflow:
                 failure = journal.unsaved[key] = msgspec.json.encode(StoredFailure(text))
         number = names.parse(wait.key).use
         raise InvalidSignal(decode_failure(failure).error, self._store.job.id, name, number, key)
-
-    async def _wait_once(self, wait: Operation, timeout_s: float) -> bytes:
-        """Return the only value of a signal. Cancelling the wait ends it, as its timeout does."""
-        journal, name = self._journal, wait.name
-        if name in self._awaited_signals:
-            self.reject("", _SECOND_WAIT.format(name))
-        self._awaited_signals.add(name)
-        try:
-            body = await self._wait(wait, wait.keys[0], timeout_s)
-        except asyncio.CancelledError:
-            if self._turns.halted is None and not (self.is_cancelled or self._store.is_stopped):
-                journal.abandon(wait)
-            else:
-                self._awaited_signals.remove(name)
-            raise
-        if journal.find(wait.name_for(names.FAILURE)) == names.ABANDONED:
-            raise asyncio.CancelledError  # the function is on its way to cancel it again
-        if body:
-            journal.read_signals[name] = 1
-        return body
 
     def report_unread(self) -> None:
         """Log the signals that end with the job."""
@@ -370,7 +348,7 @@ class Workflow:
         async def work() -> None:
             await self._store.save_unsaved()
             try:
-                await self._store.save_child(key, child, spawn.checksums)
+                await self._store.save_child(key, child, spawn.checksum)
                 self._has_pending_children = True
             except NO_ROOM_ERRORS as error:  # the children may need this worker to make room
                 self._store.warn(f"waiting for room for the child {spawn.name!r}: {error}")
@@ -453,6 +431,9 @@ class Workflow:
             raise self._blame(*journal.error)
         if turns.halted is not None and (self.is_cancelled or not is_own):
             return await self._suspend(turns.halted)
+        if raised is not None and self._has_nothing_to_clean_up:
+            store.warn("ends as cancelled, although its function has failed", raised)
+            return None
         if raised is None:
             if self.is_cancelled and (skipped := journal.find_skipped_step()):
                 raise DeadLetter(_SKIPPED_CLEANUP.format(skipped))
@@ -463,11 +444,35 @@ class Workflow:
             for error, cause in self._causes.items():
                 store.warn(f"handled the failure of {error}", cause)
             return None
-        if final := ending.find_final_error(raised, journal, self._causes, self._cleaned_up):
+        final = ending.find_final_error(raised, journal, self._causes, self._cleaned_up)
+        if final or isinstance(raised, DeadLetter):
+            await self._mark_cleanups(raised)
+        if final:
             if final.is_cleaned_up:
                 store.warn(_CLEANED_UP)
             raise self._blame(final.step, final.verdict) from raised
         raise raised
+
+    @property
+    def _has_nothing_to_clean_up(self) -> bool:
+        """Whether a cancelled job that has raised an exception would gain nothing from a retry.
+
+        An exception that follows Cancelled can have interrupted the cleanup.
+        """
+        is_unfinished = self._has_raised_cancelled or self._has_failed_cleanup
+        return self.is_cancelled and not (is_unfinished or self._journal.unreached)
+
+    async def _mark_cleanups(self, raised: BaseException) -> None:
+        """Store which steps have run for the exception that makes the job dead."""
+        journal = self._journal
+        journal.unsaved.clear()  # a replay tries these failed steps again
+        for each in self._handlers if self._store.stores_tries else ():
+            assert each.cause is not None
+            key = each.name_for(names.CLEANUP)
+            if key not in journal.stored and ending.has_escaped([each.cause], raised):
+                text = describe_error(each.cause)[:MAX_ERROR_LENGTH]
+                journal.unsaved[key] = text.encode(errors="replace")
+        await self._store.save_unsaved()
 
     def _stopped(self, raised: BaseException | None) -> Snooze | None:
         """Conclude an attempt that the worker has interrupted. It reports the cause itself."""
@@ -495,7 +500,6 @@ class Workflow:
         """Return the verdict for the open operations, or raise the exception of a failed try."""
         journal, store, effect = self._journal, self._store, self._effect.description
         if not store.is_stopped:
-            journal.close_signals()
             await store.save_unsaved()
         waits = [each for each in operations if each.state is State.WAITING]
         if self._pause is not None or not waits:

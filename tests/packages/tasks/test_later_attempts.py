@@ -12,8 +12,8 @@ from zoneinfo import ZoneInfo
 import pytest
 from pydantic import BaseModel
 
-from raftd.tasks import Cancelled, Signal, StepFailed, sleep, step_sync
-from raftd.tasks.workflows.checksums import compute_checksums
+from raftd.tasks import Cancelled, DeadLetter, Retry, Signal, StepFailed, sleep, step, step_sync
+from raftd.tasks.workflows.checksums import compute_checksum
 from tests.packages.tasks.effects import run
 
 pytestmark = pytest.mark.slow
@@ -41,22 +41,80 @@ def test_replay_does_not_skip_the_cleanup_of_an_exception(app, queue, effects, h
     assert run(app) == ["dead-lettered"]
     queue.kick(order.tube)
     assert (run(app), effects) == (["dead-lettered"], ["charge", "check", "refund", "check"])
-    assert "has begun 'refund'" in (error := job.status_sync().error)
+    assert "has run 'refund'" in (error := job.status_sync().error)
     assert error.endswith("ConnectionError: check is down")
 
 
-def test_retry_of_a_cleanup_does_not_continue_the_normal_path(app, effects):
+@pytest.mark.parametrize(("verdict", "state"), [(DeadLetter("no"), "dead"), (Retry(0), "done")])
+def test_step_before_a_verdict_is_a_cleanup_if_the_job_dies(app, queue, effects, verdict, state):
     @app.task
-    def lease() -> None:
+    def order() -> None:
         try:
             effects.run("check")
-            step_sync("write", effects.run, "write")
-        finally:
-            step_sync("unlock", effects.run, "unlock")
+        except ConnectionError as error:
+            step_sync("report", effects.run, "report")
+            raise verdict from error
 
-    effects.failures = {"check": 1, "unlock": 1}
-    lease.put_sync()
-    assert (run(app, 2), effects) == (["failed", "dead-lettered"], ["check", "unlock", "check"])
+    job, effects.failures["check"] = order.put_sync(), 1
+    run(app)
+    queue.kick(order.tube)
+    run(app)
+    assert job.status_sync().state == state
+
+
+def test_step_for_a_handled_exception_is_no_cleanup(app, effects):
+    @app.task
+    async def sign_up() -> None:
+        try:
+            effects.index("create")
+        except ValueError:
+            await effects.step("create")
+        await sleep("pause", DAY)
+        await effects.step("welcome")
+
+    job = sign_up.put_sync()
+    run(app, skip_waits=True)
+    assert (job.status_sync().state, effects) == ("done", ["create", "welcome"])
+
+
+@pytest.mark.parametrize("error", [KeyError("title"), DeadLetter("invalid"), None])
+@pytest.mark.parametrize("has_cleanup", [True, False])
+def test_cancelled_job_that_fails_again_ends_as_cancelled(app, effects, error, has_cleanup):
+    @app.task(max_attempts=1)
+    async def index() -> None:
+        await effects.step("fetch")
+        try:
+            if error is not None:
+                raise error
+            await effects.step("parse")
+        finally:
+            if has_cleanup:
+                await effects.step("unlock")
+
+    job, effects.failures["parse"] = index.put_sync(), 1
+    run(app)
+    assert job.status_sync().state == "dead"
+    job.cancel_sync()
+    run(app)
+    assert (job.status_sync().state, effects.count("unlock")) == ("cancelled", has_cleanup)
+
+
+def test_cancelled_job_is_retried_until_it_has_cleaned_up(app, effects):
+    @app.task
+    async def order() -> None:
+        effects.run("before")
+        try:
+            await sleep("nap", DAY)
+        except Cancelled:
+            effects.run("within")
+            await effects.step("refund")
+
+    job = order.put_sync()
+    run(app)
+    job.cancel_sync()
+    effects.failures = {"before": 2, "within": 1}
+    run(app, 3)
+    assert (job.status_sync().state, effects[-1]) == ("cancelled", "refund")
 
 
 def test_replay_continues_if_the_cleanup_is_on_the_normal_path(app, queue, effects):
@@ -151,8 +209,8 @@ def test_loop_in_another_order_is_dead_until_it_is_restored(app, queue, effects,
     run(app)
     items.reverse()
     payment.send_sync(job, 1)
-    assert (run(app), len(effects)) == (["dead-lettered"], done)
-    assert "use 1 of the name 'pay' had other arguments" in job.status_sync().error
+    assert ("dead-lettered" in run(app), effects) == (True, ["a", "b"])
+    assert "use 3 of the name 'pay' has the arguments that use 1 had" in job.status_sync().error
     items.reverse()
     queue.kick(pay_all.tube)
     run(app)
@@ -183,26 +241,46 @@ def test_stored_failure_is_not_raised_for_another_item(app, effects):
 
     job, effects.failures["a"] = pay_all.put_sync(), 1
     run(app)
-    items[0] = "c"
+    items[:] = "c", "a"
     payment.send_sync(job, 1)
     assert run(app) == ["dead-lettered"]
 
 
-def test_single_use_can_have_other_arguments_and_any_use_further_ones(app):
-    further = []
+@pytest.mark.parametrize("items", ["abc", "aaa"])
+@pytest.mark.parametrize("tokens", ["wxyz", "xyyx"])
+def test_loop_can_have_an_argument_that_changes(app, effects, items, tokens):
+    logins = iter(tokens)
 
     @app.task
-    def order() -> None:
-        step_sync("log", lambda _: None, datetime.now())
-        for item in "ab":
-            step_sync("pay", lambda *_: None, item, *further)
-        payment.wait_sync()
+    async def upload() -> None:
+        token = next(logins)
+        for item in items:
+            await step("upload", lambda item, _: effects.run(item), item, token)
+            await sleep("pause", DAY)
 
-    job = order.put_sync()
+    job = upload.put_sync()
+    run(app, skip_waits=True)
+    assert (job.status_sync().state, effects) == ("done", list(items))
+
+
+def test_cancelled_job_cleans_up_although_its_items_have_moved(app, effects):
+    items = ["a", "b"]
+
+    @app.task
+    async def pay_all() -> None:
+        try:
+            for item in items:
+                await step("pay", effects.run, item)
+            await payment.wait()
+        finally:
+            await effects.step("refund")
+
+    job = pay_all.put_sync()
     run(app)
-    further.append("EUR")
-    payment.send_sync(job, 1)
-    assert run(app) == ["done"]
+    items.reverse()
+    job.cancel_sync()
+    run(app)
+    assert (job.status_sync().state, effects) == ("cancelled", ["a", "b", "refund"])
 
 
 @dataclass
@@ -230,52 +308,35 @@ CALLS = {
 
 @pytest.mark.parametrize("form", CALLS)
 def test_checksums_depend_on_the_item_alone(form):
-    first, again, other = (compute_checksums(*CALLS[form](item)) for item in "aab")
+    first, again, other = (compute_checksum(*CALLS[form](item)) for item in "aab")
     assert first == again != other
 
 
 def test_checksums_omit_what_the_function_can_change():
     seen = ["a"]
     for function in (lambda: seen, seen.append, Row(runs=1).pay):
-        assert compute_checksums(function, (), {}) == []
+        assert compute_checksum(function, (), {}) == ""
 
 
 # -- signals that are not read ------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("pause_s", [0, 0.02])
-def test_signal_is_rejected_after_its_wait_has_lost_a_race(app, effects, pause_s, caplog):
-    async def ship_if_paid():
-        await Signal("paid", None).wait()
-        await effects.step("ship")
-
+def test_signal_can_be_raced_again(app):
     @app.task
-    async def order() -> None:
-        paid, timer = map(asyncio.create_task, (ship_if_paid(), sleep("deadline", 0)))
-        await asyncio.wait([paid, timer], return_when=asyncio.FIRST_COMPLETED)
-        await asyncio.sleep(pause_s)
-        paid.cancel()
-        await payment.wait()
+    async def remind() -> int:
+        for day, length in enumerate([0, 0, DAY]):
+            paid = asyncio.create_task(payment.wait())
+            timer = asyncio.create_task(sleep(f"day-{day}", length))
+            await asyncio.wait([paid, timer], return_when=asyncio.FIRST_COMPLETED)
+            if paid.done():
+                break
+            paid.cancel()
+        return paid.result()
 
-    job = order.put_sync()
+    job = remind.put_sync()
     run(app)
-    assert not Signal("paid", None).send_sync(job, None)
-    payment.send_sync(job, 1)
-    assert (run(app), effects) == (["done"], [])
-    assert "without reading" not in caplog.text
-
-
-def test_cancelled_wait_cannot_be_repeated(app):
-    @app.task
-    async def order() -> None:
-        paid = asyncio.create_task(payment.wait())
-        await sleep("deadline", 0)
-        paid.cancel()
-        await payment.wait()
-
-    job = order.put_sync()
-    assert run(app) == ["dead-lettered"]
-    assert "declare it with repeats=True" in job.status_sync().error
+    assert payment.send_sync(job, 7)
+    assert (run(app), job.result_sync(0)) == (["done"], 7)
 
 
 @pytest.mark.parametrize("has_successor", [True, False])

@@ -118,7 +118,7 @@ def test_name_repeats_in_a_loop_and_in_one_gather(app, queue, effects):
 
     job = fan.put_sync()
     run(app)
-    names = {each.name: each.json for each in queue.checkpoints(job.id) if each.body}
+    names = {each.name: each.json for each in queue.checkpoints(job.id)}
     assert (names["step:get"], names["step#3:get"]) == ("A", "C")
     run(app, skip_waits=True)
     assert (job.result_sync(0), len(effects)) == ("ABCD", 4)

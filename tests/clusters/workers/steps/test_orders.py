@@ -43,12 +43,12 @@ def list_checkpoints(shop, order):
 
 
 def is_approved(shop, order):
-    """Return whether the signal came first. One that loses narrowly is stored too."""
+    """Return whether the signal came first. One that loses a race is stored too."""
     if not orders.is_raced(order):
         return shop.replies[order]
     race = [name for name in list_checkpoints(shop, order) if name in (SIGNAL, TIMER, UNREAD)]
-    if not shop.replies[order]:  # the cancelled wait has stored an empty signal
-        assert race == [TIMER, SIGNAL]
+    if not shop.replies[order]:  # the job had ended
+        assert race == [TIMER]
         return False
     assert race in ([SIGNAL], [SIGNAL, TIMER], [TIMER, UNREAD])
     return race[0] == SIGNAL

@@ -67,7 +67,6 @@ CASES = {
         {},
         [f"a step failed {'x' * 188}…"],
     ),
-    "a cancelled wait": (["failure:a", "signal:a"], {}, ["a wait abandoned"]),
     "a running step": (["start/1:a"], {"state": "reserved"}, ["a step running"]),
     "a crash in a step": (
         ["step:a=1", "start/1:b", "death:=orders"],
