@@ -86,9 +86,7 @@ class AdminConnection:
             self._socket = open_connection(address, hello_timeout_s, tls, ip)
         except (OSError, ValueError) as error:
             raise _to_unreachable(error) from None
-        hello = (
-            w.SessionHello("", b"", "", *values, FEATURE_LEVEL) if any(values) else w.ClientHello()
-        )
+        hello = w.SessionHello("", b"", "", *values, FEATURE_LEVEL)
         try:
             self._send(w.encode_hello(hello))
             reply = self._receive(w.decode_node_hello, hello_timeout_s)
