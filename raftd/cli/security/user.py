@@ -160,13 +160,16 @@ def user_apply(file: str, prune: bool, dry_run: bool, force: bool, cluster: Clus
     quota        {jobs_per_s, bytes_per_s, connections, tubes}
 
     If the file is invalid, nothing is changed. The command creates no credentials, and keeps those
-    of existing users. If it is interrupted, run it again.
+    of existing users. If it is interrupted, run it again. Without --prune or --force, it rejects a
+    file that gives an operator another role.
     """
     wanted = user_file.read_users(file)
     existing = request_users(cluster, "")
     if not (existing or dry_run or (cluster.tls and cluster.tls.certificate)):
         raise CommandRefused("the cluster has no users: run `raftd init` first")
     user_file.check_new_users(wanted, existing, prune)
+    if not (prune or force):  # the Helm chart passes --force, and revokes the grants afterwards
+        user_file.check_operators(wanted, existing)
     plan = user_file.plan_changes(wanted, existing, prune)
     for name, changes in plan.items():
         for start in range(0, 0 if dry_run else len(changes), MAX_CHANGES_PER_OPERATION):

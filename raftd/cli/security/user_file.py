@@ -47,6 +47,7 @@ class WantedUser(NamedTuple):
     grants: list[Grant]
     quota: Quota | None
     has_default_tubes: bool = False
+    has_role: bool = False
 
 
 def read_users(file: str) -> dict[str, WantedUser | None]:
@@ -92,7 +93,7 @@ def _to_user(name: str, document: _UserDocument) -> WantedUser:
     is_application = not set(_to_list(document.role)) <= set(roles.GLOBAL_ROLES)
     has_default_tubes = is_application and not document.tubes
     quota = Quota(**msgspec.structs.asdict(document.quota)) if document.quota else None
-    user = WantedUser(list(dict.fromkeys(grants)), quota, has_default_tubes)
+    user = WantedUser(list(dict.fromkeys(grants)), quota, has_default_tubes, bool(document.role))
     if len(user.grants) > MAX_GRANTS_PER_USER:
         raise CommandRefused(f"has {len(user.grants)} grants: the limit is {MAX_GRANTS_PER_USER}")
     for change in _plan_user(name, user, None, False):
@@ -116,6 +117,23 @@ def check_new_users(
     for name, user in wanted.items():
         if user is not None and user.has_default_tubes and name not in current:
             roles.check_default_tubes(name, others)
+
+
+def check_operators(wanted: Mapping[str, WantedUser | None], existing: Iterable[UserInfo]) -> None:
+    """Raise CommandRefused if a user would remain an operator, although the file has another role.
+
+    The grants are not removed, because they may have been made by hand.
+    """
+    for current in existing:
+        user, grants = wanted.get(current.name), roles.find_grants("operator", "", [ALL_TUBES])
+        if user is None or not user.has_role or not set(grants) <= set(current.grants):
+            continue
+        if Right.OPERATE in (rights := [each.right for each in grants if each not in user.grants]):
+            raise CommandRefused(
+                f"user {current.name} has another role in the file, but would remain an operator: "
+                f"run `raftd revoke {current.name} {','.join(rights)} '*'` first, or add --prune. "
+                "Nothing was changed"
+            )
 
 
 def plan_changes(

@@ -83,3 +83,12 @@ def test_file_can_be_applied_repeatedly_and_removes_only_on_request(tmp_path):
         assert apply("admin: {role: operator}", "--prune") == "shop:\n  -user\n"
         apply("other: {}", "--prune", status=1)
         assert "admin" in list_users()
+
+        assert run("token", "create", "admin", *url).returncode == 0
+        apply("ann: {role: operator}")
+        assert apply("ann: {grant: {observe: mail}}")
+        assert apply("ann: {role: monitor}", status=1, error="put,work,read,manage,operate") == ""
+        assert run("revoke", "ann", "put,work,read,manage,operate", "*", *url).returncode == 0
+        assert apply("ann: {role: monitor}") == "ann:\n  +observe *\n"
+        assert run("grant", "ann", "operate", "*", *url).returncode == 0
+        assert apply("ann: {role: monitor}", error="keep more than the file lists") == ""
