@@ -118,14 +118,15 @@ def test_task_does_not_run_again_if_its_retry_is_stored(place, retry_id):
 @pytest.mark.parametrize(("place", "operation"), [("body", Fail), ("on_failure", Bury)])
 def test_job_is_kept_if_the_exception_of_its_task_cannot_be_pickled(place, operation):
     def run():
-        try:
+        if place == "on_failure":
+            raise ValueError
+        with suppress(TubeFull):
             publish()
-        except TubeFull:
-            if place == "body":
-                raise celery.exceptions.Reject(Lock()) from None
-            raise
+        raise celery.exceptions.Reject(Lock())
 
     def on_failure(*arguments):
+        with suppress(TubeFull):
+            publish()
         raise KeyError(Lock())
 
     run_in_pool(request := receive(run, [{"task": "next"}], on_failure=on_failure))
