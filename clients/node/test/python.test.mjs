@@ -172,9 +172,7 @@ while Client.shared(app.url).peek(id).awaits != "signal:end":
     const nameAfter = (key, value) => (key === "after" ? all[value - 1].name : value);
     const toValue = ({ name, text }) =>
       text && !name.startsWith("child") && JSON.parse(text, nameAfter);
-    // Only Python needs the start of a second use, for the checksums of its arguments.
-    const shared = all.filter(({ name }) => name !== "start#2/1:status");
-    return shared.map((each) => [each.name, toValue(each)]);
+    return all.map((each) => [each.name, toValue(each)]);
   };
   const id = await queue.put("twin.order", { json: {} });
   assert.deepEqual(await list(id), await list(Number(output)));
