@@ -7,6 +7,7 @@ import msgspec
 
 from raftd.cli.security import roles
 from raftd.common.errors import CommandRefused
+from raftd.common.reporting import format_command
 from raftd.protocol.schema.users import (
     ALL_TUBES,
     AddGrant,
@@ -129,10 +130,10 @@ def check_operators(wanted: Mapping[str, WantedUser | None], existing: Iterable[
         if user is None or not user.has_role or not set(grants) <= set(current.grants):
             continue
         if Right.OPERATE in (rights := [each.right for each in grants if each not in user.grants]):
+            revoke = format_command("revoke", current.name, ",".join(rights), ALL_TUBES)
             raise CommandRefused(
                 f"user {current.name} has another role in the file, but would remain an operator: "
-                f"run `raftd revoke {current.name} {','.join(rights)} '*'` first, or add --prune. "
-                "Nothing was changed"
+                f"run `{revoke}` first, or add --prune. Nothing was changed"
             )
 
 
