@@ -142,6 +142,8 @@ class AttemptJournal:
         #: The names and numbers that only earlier attempts have used, and those of other tasks.
         self.unreached: dict[tuple[str, int], None] = {}
         self.inherited: set[tuple[str, int]] = set()
+        #: The name and the number of the last checkpoint that any attempt has written.
+        self.newest = "", 0
         #: The names and numbers of the cleanups in earlier attempts, and the errors behind them.
         self.cleanups: dict[tuple[str, int], bytes] = {}
         #: The numbers of the calls in earlier attempts, by name and checksum.
@@ -177,6 +179,7 @@ class AttemptJournal:
         if self.unsaved.pop(key, None) is None and prefix in _RETURNED:
             self._unreturned[key] = None
         if prefix not in _FROM_OUTSIDE:
+            self.newest = name, use
             if use > self._uses.get(name, 0) and (checksum := traits.find_checksum(body)):
                 self.calls[name, checksum] = use
             if self._is_dead_letter:

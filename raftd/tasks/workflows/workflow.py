@@ -246,10 +246,10 @@ class Workflow:
 
     def _find_wrong_path(self, operation: Operation) -> Exception | None:
         """Return the error if new work contradicts the checkpoints that have not been reached."""
-        if operation.cause is None:
+        journal = self._journal
+        if operation.cause is None or journal.newest not in journal.unreached:
             return self._find_left_cleanup()
-        stored, _ = next(iter(self._journal.unreached))
-        self._store.warn(_EARLY_CLEANUP.format(operation.name, stored))
+        self._store.warn(_EARLY_CLEANUP.format(operation.name, journal.newest[0]))
         return operation.cause
 
     def _find_left_cleanup(self) -> DeadLetter | None:

@@ -65,16 +65,17 @@ def test_step_before_a_verdict_is_a_cleanup_if_the_job_dies(app, queue, effects,
 def test_step_for_a_handled_exception_is_no_cleanup(app, effects):
     @app.task
     async def sign_up() -> None:
-        try:
-            effects.index("create")
-        except ValueError:
-            await effects.step("create")
-        await sleep("pause", DAY)
+        for name in "account", "mailbox":
+            try:
+                effects.index(name)
+            except ValueError:
+                await effects.step(name)
+            await sleep("pause", DAY)
         await effects.step("welcome")
 
     job = sign_up.put_sync()
     run(app, skip_waits=True)
-    assert (job.status_sync().state, effects) == ("done", ["create", "welcome"])
+    assert (job.status_sync().state, effects) == ("done", ["account", "mailbox", "welcome"])
 
 
 @pytest.mark.parametrize("error", [KeyError("title"), DeadLetter("invalid"), None])
