@@ -14,5 +14,5 @@ suspended, and `Halted` unwinds the function. `stays.py` can spare it that for a
 Read `journal.py`, which has these rules, and `tries.py`, which has those for a failing step.
 Neither does I/O. `workflow.py` and `steps.py` do the work of the operations, with the requests in
 `store.py`. `turns.py` blocks a branch until its turn, and `branches.py` observes asyncio for it.
-`ending.py` decides the outcome of the attempt, and `checksums.py` tells the calls of a loop apart.
+`ending.py` decides the outcome of the attempt, and `checksums.py` distinguishes a loop's calls.
 """

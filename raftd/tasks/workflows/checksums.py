@@ -1,4 +1,4 @@
-"""Checksums that tell the calls of a loop apart, because a repeated name has only its number.
+"""Checksums that distinguish the calls of a loop, because a repeated name has only its number.
 
 Arguments can be any objects, so a checksum covers only their *keys*: simple values, IDs, and the
 first keys in a sequence or a record.

@@ -40,7 +40,7 @@ class Halted(BaseException):
 class InvalidSignal(ValueError):
     """The value `number` of a signal does not have the signal's type.
 
-    The checkpoint `key` is stored if the function goes on after this.
+    The checkpoint `key` is stored if the function handles this exception and continues.
     """
 
     def __init__(self, problem: str, job: int, name: str, number: int, key: str) -> None:

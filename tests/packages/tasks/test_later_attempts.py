@@ -33,7 +33,7 @@ def test_replay_does_not_skip_the_cleanup_of_an_exception(app, queue, effects, h
             effects.run("check")
             if has_next_step:
                 await effects.step("ship")
-        except Exception:
+        except Exception:  # like many applications, it also catches its own bugs
             await effects.step("refund")
             raise
 
@@ -140,7 +140,7 @@ def test_exception_before_a_stored_step_starts_no_cleanup(app, effects, caplog):
         try:
             effects.run("check")
             await effects.step("ship")
-        except Exception:
+        except Exception:  # like many applications, it also catches its own bugs
             await effects.step("refund")
             raise
         await payment.wait()

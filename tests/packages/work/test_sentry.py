@@ -80,7 +80,7 @@ from raftd.tasks import App
 def report(job=None):
     try:
         yield
-    except Exception:
+    except Exception:  # the application reports every error itself
         sentry_sdk.capture_exception()
         sentry_sdk.flush()
 

@@ -219,7 +219,7 @@ def job_put(queue: Queue, job: Job, put: Put | None) -> None:
     A framework retries a running job by putting a new job. That takes the same position, and so
     blocks an ordered group during its delay, like any other retry.
 
-    A child in its parent's tube gets no default group, in which it would wait behind its parent.
+    A child in its parent's tube gets no default group, because it would wait behind its parent.
     """
     parent = queue.jobs.get(put.parent) if put is not None and put.parent else None
     default = "" if parent and parent.tube is job.tube else find_default_name(queue, job.tube)
