@@ -27,7 +27,7 @@ test("concurrent steps fail for good in a cluster that cannot store their tries"
 });
 
 /** Return a workflow that calls `check` with the number of its attempt before it ships. */
-function makeOrder(effects, check, refund) {
+function makeOrder(effects, check, { refund = () => {}, waits = false } = {}) {
   let attempts = 0;
   return async (job) => {
     attempts++;
@@ -39,13 +39,14 @@ function makeOrder(effects, check, refund) {
       await job.cleanUp(() => job.step("refund", () => effects.push("refund") && refund()));
       throw error;
     }
+    if (waits) await job.sleep("survey", 500);
   };
 }
 
 test("neither a retry nor a replay continues without a clean-up that has begun", async () => {
   for (const refund of [() => {}, assert.fail]) {
     const effects = [];
-    const cluster = new MemoryCluster(makeOrder(effects, (count) => assert(count > 1), refund));
+    const cluster = new MemoryCluster(makeOrder(effects, (count) => assert(count > 1), { refund }));
     await cluster.run([]);
     cluster.outcome = "";
     await cluster.run([]);
@@ -62,6 +63,14 @@ test("a job does not succeed without a clean-up that has begun", async () => {
   });
   await cluster.run([]);
   assert.match(cluster.error, /has begun the clean-up "refund"/);
+});
+
+test("an error before the newest stored step starts no clean-up", async () => {
+  const effects = [];
+  const order = makeOrder(effects, (count) => assert(count !== 2), { waits: true });
+  const cluster = new MemoryCluster(order);
+  await cluster.run([]);
+  assert.deepEqual([cluster.outcome, effects], ["done", ["charge", "ship"]]);
 });
 
 test("a release can add or remove a step before a clean-up without an error", async () => {

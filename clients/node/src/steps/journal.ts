@@ -8,7 +8,7 @@
  *    same results in the same order, and takes the same path.
  * 2. Return the result of a child, or a final failure, that has no checkpoint. It is stored only
  *    before the next new work, so a failure becomes final only if the handler goes on.
- * 3. Start new work, unless the handler has skipped a compensation (`findSkippedCleanup`).
+ * 3. Start new work, unless it contradicts the path of an earlier attempt (`#findMissed`).
  * 4. Suspend the job, if nothing is running and something waits.
  *
  * A branch that awaits anything else is invisible. It has `quietMs` to make its next call, before
@@ -74,6 +74,8 @@ export class Journal implements Facts {
   readonly #saving = new Set<Work>();
   /** The part of `unreached` that later checkpoints still wait for. */
   readonly #expected = new Map<string, number>();
+  /** The ID of the last call that an earlier attempt has recorded. */
+  #newest = "";
   #overtakings = 0;
   #cancel: Ready | undefined;
   #hasRaisedCancel = false;
@@ -154,6 +156,7 @@ export class Journal implements Facts {
     for (const checkpoint of this.checkpoints.stored) {
       const id = toId(checkpoint);
       if (!CALLED.has(checkpoint.kind) || this.inherited.has(id)) continue;
+      this.#newest = id;
       if (!this.#expected.has(id)) this.#expected.set(id, checkpoint.position);
       if (checkpoint.kind === "cleanup" || !this.unreached.has(id))
         this.unreached.set(id, checkpoint);
@@ -211,7 +214,7 @@ export class Journal implements Facts {
     if (tasks.length) {
       const checks = tasks.filter(([work]) => work.type === "check");
       if (checks.length) return this.#start(checks);
-      const [missed, until] = [this.findSkippedCleanup(), this.#activeAt + DEVIATION_TIMEOUT_MS];
+      const [missed, until] = [this.#findMissed(tasks), this.#activeAt + DEVIATION_TIMEOUT_MS];
       if (missed) return now < until ? { type: "wait", until } : { type: "deviate", missed };
       return this.#save() ?? this.#start(tasks);
     }
@@ -235,6 +238,15 @@ export class Journal implements Facts {
       others: [],
       childIds: [],
     };
+  }
+
+  /**
+   * Return a checkpoint that the handler must reach before this work starts. A clean-up that
+   * precedes the newest one runs for a new error, and could refund an order that has shipped.
+   */
+  #findMissed(tasks: [Work, Operation][]): Checkpoint | undefined {
+    const undoes = !this.#cancel && tasks.some(([, { isCleanup }]) => isCleanup);
+    return this.findSkippedCleanup() ?? (undoes ? this.unreached.get(this.#newest) : undefined);
   }
 
   #findEarliest(): [Ready, Operation] | undefined {

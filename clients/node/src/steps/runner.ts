@@ -529,7 +529,13 @@ export class Runner implements Performer {
   }
 }
 
-function toDeviation({ name }: Checkpoint): DeadLetter {
+function toDeviation({ kind, name }: Checkpoint): Error {
+  if (kind !== "cleanup") {
+    return new Error(
+      `a clean-up does not run, because an earlier attempt has got further, and stored "${name}"; ` +
+        "fix the error that precedes the clean-up, or move a new clean-up behind the stored steps",
+    );
+  }
   return new DeadLetter(
     `an earlier attempt has begun the clean-up "${name}", but this attempt would continue ` +
       "without it; cancel the job, or move new steps behind that clean-up and replay the job",
