@@ -113,6 +113,15 @@ def _would_start_early(job: JobInfo) -> bool:
     return job.state == "delayed" and job.checkpoints > 0 and not job.reserves and not job.awaits
 
 
+def _is_retry(job: JobInfo) -> bool:
+    return job.state == "delayed" and job.reserves > 0
+
+
+def _blocks_group(job: JobInfo, policy: PolicyDocument) -> bool:
+    """Return whether a job's group waits for its retry, but would overtake a delayed new job."""
+    return _is_retry(job) and bool(job.group and policy.ordered)
+
+
 def _to_line(job: JobInfo, steps: dict[str, bytes], policy: PolicyDocument) -> JobLine:
     line = JobLine(job.tube, job.priority, job.ttr, base64=job.body, traits=job.traits)
     line.group, line.headers = job.group, job.headers or line.headers
@@ -125,7 +134,8 @@ def _to_line(job: JobInfo, steps: dict[str, bytes], policy: PolicyDocument) -> J
     must_wait = _is_waiting(job) or bool(children) or _would_start_early(job)
     line.buried = job.state == "buried" or must_wait
     # A job that waits between its steps runs at once, and then continues its wait.
-    if job.state == "delayed" and not (line.buried or steps or job.awaits):
+    runs_at_once = steps or job.awaits or _blocks_group(job, policy)
+    if job.state == "delayed" and not (line.buried or runs_at_once):
         line.run_at = now + timedelta(seconds=job.left)
     if job.ttl is not None and line.buried:
         line.ttl_s = max(job.ttl, 0.001)
@@ -142,22 +152,20 @@ def _find_losses(job: JobInfo, steps: dict[str, bytes], policy: PolicyDocument) 
         return ["not exported, because the body is damaged"]
     if job.cancelled and not steps:
         return ["not exported, because of a cancellation"]
-    is_retry = job.state == "delayed" and job.reserves > 0
     children = _list_open_children(steps)
     losses = {
         "reserved by a worker, and exported as ready": job.state == "reserved" and not children,
         "exported as buried, and without its children: a kick spawns them again": children,
         "delayed with a signal, and exported as buried": _would_start_early(job),
-        "waiting for a retry of a step, and exported as ready": (
-            is_retry and steps and not (job.awaits or children)
+        "waiting for a retry, and exported as ready": (
+            _is_retry(job)
+            and (steps or _blocks_group(job, policy))
+            and not (job.awaits or children)
         ),
         "waiting for other jobs, and exported as buried": _is_waiting(job),
         "the link to the parent is not exported": job.parent,
         "the unique key is not exported": job.unique,
         "failed attempts and errors are not exported": job.attempts or job.error,
         "the source tube of a dead job is not exported": job.death,
-        "the place of a retry in its ordered group is not exported": (
-            is_retry and job.group and policy.ordered
-        ),
     }
     return [loss for loss, applies in losses.items() if applies]

@@ -130,6 +130,16 @@ def test_a_held_group_stays_held(raftd, queue):
     assert [group.blocked_by for group in queue.groups("mail")] == ["held"]
 
 
+def test_a_retry_stays_first_in_its_ordered_group(raftd, queue):
+    queue.set_policy("mail", {"ordered": True, "backoff": [600]})
+    queue.put_many("mail", ["paid", "shipped"], group="a")
+    queue.reserve("mail").fail("the bank is down")
+    assert "1 job: waiting for a retry" in raftd("export --out jobs.jsonl").stderr
+    empty(queue)
+    raftd("import jobs.jsonl")
+    assert queue.reserve("mail").text == "paid"
+
+
 def test_export_reports_losses_and_selects_tubes(raftd, queue):
     queue.put_unique("mail", "unique", "key")
     queue.put("other", "not selected")
