@@ -72,7 +72,7 @@ class MemoryCluster:
         self._random, self._crashes = random, crashes
         self.points = self._failures = self._token = 0
         self.outcome = ""
-        self._checkpoints = {}
+        self._checkpoints, self._traits = {}, {}
         #: The outcome of each child, or None until its end.
         self._children = {}
         self._is_cancelled = False
@@ -141,7 +141,10 @@ class MemoryCluster:
                 return self._write(request)
             case w.CheckpointsRequest():
                 page = [
-                    w.CheckpointInfo(name, int((now_s - time_s) * 1000), 0, len(body), body)
+                    w.CheckpointInfo(
+                        *(name, int((now_s - time_s) * 1000), 0, len(body), body),
+                        traits=self._traits.get(name, b""),
+                    )
                     for name, (time_s, body) in self._checkpoints.items()
                 ]
                 may_stay = bool(request.token) and self._random.random() < 0.8
@@ -164,6 +167,7 @@ class MemoryCluster:
             outcome = "dead" if call["fails"] else "done"
             asyncio.get_running_loop().call_later(call["ms"] / 1000, self._end, child, outcome)
         self._store(write.name, b"%d" % child if child else write.body)
+        self._traits[write.name] = write.traits
         self._failures *= not write.resets_attempts
         return r.Checkpointed(True, child, self._is_last_attempt, len(self._checkpoints))
 
@@ -181,6 +185,8 @@ class MemoryCluster:
         return list(self._children.values()).count(None)
 
     async def run_job(self, handler, owner):
+        """Run the job to its end. Another call replays it."""
+        self.outcome, self._failures = "", 0
         while not self.outcome:
             self._token += 1
             assert self._token < 2_000, f"the job does not end: {self.describe()}"
