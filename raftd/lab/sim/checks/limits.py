@@ -67,6 +67,8 @@ def _check_budgets(machine: StateMachine) -> None:
     default_bytes = machine.kept.default_results.size_bytes
     unused_bytes = max(0, max(limit_bytes // 16, room_bytes) - result_bytes)
     fits = default_bytes <= min(unused_bytes, unused_bytes + limit_bytes // 16 - history_bytes)
+    free_bytes = limit_bytes - usage.job_bytes - sum(sizes_bytes[:4]) - history_bytes
+    fits |= default_bytes <= min(limit_bytes // 16, free_bytes)
     require(fits, "I76", f"default results use {default_bytes} bytes beside {sizes_bytes}")
     if limit_bytes := space.disk_limit_bytes:
         sizes_bytes = [pool.size_bytes + pool.tube_bytes + pool.large_bytes for pool in pools]

@@ -242,7 +242,8 @@ def find_excess(model: Model, job_bytes: int) -> tuple[str, str, int] | None:
         }
         unused = max(smallest, budgets["results"]) - used["results"]
         own = smallest * (resource == "memory")
-        left = max(0, unused - max(0, used["history"] - own))
+        free = room - sum(used[pool] for pool in (*budgets, "history"))
+        left = max(0, unused - max(0, used["history"] - own), min(smallest, free))
         unused = max(unused, own)
         if resource == "memory" and model.level >= _BORROWING_LEVEL:
             beyond = min(limit // 8, sets + used["keys"] - used["sets"])

@@ -10,7 +10,8 @@ that running jobs can store their results. Keys and other results can borrow mem
 data needs, each up to half of the limit. The history of tubes receives the part of the results'
 budget that they leave unused, so it displaces nothing. It has a minimum in memory, or a busy tube's
 results would leave no record at all. Default results (`policies/retained_results.py`) come last:
-they receive what history leaves of that part.
+they receive what history leaves of that part. History is meant to fill it, so they can also use
+free space up to the minimum.
 
 Evicting a result set fails its parent or chord. Result sets may therefore exceed the memory limit,
 and they count toward it, so that producers are rejected before one in use is evicted. On disk, jobs
@@ -106,7 +107,8 @@ def _list_excesses(queue: Queue, resource: Resource) -> Iterator[Excess]:
     own_bytes, used_bytes = min_bytes if resource == "memory" else 0, weigh(kept.history, resource)
     if used_bytes > (budget_bytes := max(unused_bytes, own_bytes)):
         yield Excess(kept.history, resource, budget_bytes)
-    budget_bytes = max(0, unused_bytes - max(0, used_bytes - own_bytes))
+    free_bytes = min(min_bytes, room_bytes - used_bytes)
+    budget_bytes = max(0, unused_bytes - max(0, used_bytes - own_bytes), free_bytes)
     if weigh(kept.default_results, resource) > budget_bytes:
         yield Excess(kept.default_results, resource, budget_bytes)
 

@@ -69,8 +69,19 @@ def test_default_results_displace_no_other_results(queue):
     set_policy(queue, RETAINS)
     kept += [queue.finish(bytes(4_000)) for _ in range(11)]
     assert all(map(queue.result, kept))
-    assert not any(map(queue.result, defaults))
+    assert queue.machine.kept.default_results.size_bytes <= LIMIT / 16
     assert not any(queue.machine.kept.evicted.values())
+    queue.fill()
+    assert not any(map(queue.result, defaults))
+
+
+@pytest.mark.parametrize("has_history", [False, True])
+def test_default_result_has_room_beside_full_budgets(queue, has_history):
+    set_policy(queue, Policy(retain_ms=HOUR_MS, has_history=has_history))
+    for _ in range(400):
+        queue.finish(b"" if has_history else b"old")
+    set_policy(queue, None)
+    assert queue.result(queue.finish(bytes(4_000)))
 
 
 def test_default_results_of_children_take_no_room_from_jobs(queue):
