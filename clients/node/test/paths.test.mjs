@@ -96,6 +96,29 @@ test("a release can add or remove a step before a clean-up without an error", as
   }
 });
 
+test("branches that share a name are rejected only if their order can change", async () => {
+  const pause = (ms) => new Promise((resume) => setTimeout(resume, ms));
+  for (const [readMs, error] of [
+    [0, /^$/],
+    [5, /concurrent branches share the name "invoice"/],
+  ]) {
+    const mails = [];
+    const bill = async (job, user) => {
+      if (readMs) await pause(readMs * user);
+      const invoice = await job.step("invoice", () => pause(30 / user).then(() => user));
+      await job.step("mail", () => pause(30).then(() => mails.push(invoice - user)));
+    };
+    const cluster = new MemoryCluster(async (job) => {
+      await pause(1);
+      await Promise.all([1, 2, 3].map((user) => bill(job, user)));
+      for (const user of [4, 5]) await pause(1).then(() => bill(job, user));
+    });
+    await cluster.run([]);
+    assert.match(cluster.error ?? "", error);
+    assert.deepEqual(mails, readMs ? [] : [0, 0, 0, 0, 0]);
+  }
+});
+
 test("a clean-up and new steps wait for a slow branch", async () => {
   const cluster = new MemoryCluster((job) => {
     const use = async (name, loadMs, waitMs) => {

@@ -99,6 +99,8 @@ export class Runner implements Performer {
   readonly #cleanups: Operation[] = [];
   #futileCalls = 0;
   #isUnwinding = false;
+  /** Whether the handler is running since a call or a result, without any other event between. */
+  #isInTurn = false;
   /** The time of the suspension, until a branch turns out to have been cut off by it. */
   #suspendedAt: number | undefined;
   #isScheduled = false;
@@ -137,6 +139,8 @@ export class Runner implements Performer {
 
   perform(operation: Operation): Promise<Buffer> {
     return new Promise((resolve, reject) => {
+      if (!this.#isInTurn) this.#checkOrder(operation);
+      this.#beginTurn();
       const { signal } = operation;
       const onAbort = signal && (() => this.#withdraw(operation, signal.reason));
       const context = new AsyncResource("raftd.step");
@@ -146,6 +150,24 @@ export class Runner implements Performer {
       else this.#open(operation);
       this.#schedule();
     });
+  }
+
+  #beginTurn(): void {
+    if (this.#isInTurn) return;
+    this.#isInTurn = true;
+    afterMicrotasks(() => {
+      this.#isInTurn = false;
+    });
+  }
+
+  /** Reject a call after a foreign `await` if it could have preceded an open one of its name. */
+  #checkOrder({ kind, name, use }: Operation): void {
+    if (use === 1 || (kind !== "step" && kind !== "spawn")) return;
+    if (this.host.reservation.needsCleanup) return;
+    if (!this.#callers.keys().some((each) => each.kind === kind && each.name === name)) return;
+    const problem = `concurrent branches share the name "${name}" and await more than steps`;
+    const remedy = "add a key of the branch to the name";
+    this.#fail(new DeadLetter(`${problem}, so their results could be swapped; ${remedy}`));
   }
 
   reject(mistake: DeadLetter, step: string): void {
@@ -210,6 +232,7 @@ export class Runner implements Performer {
   }
 
   #settle(operations: Operation[], outcome: Ending<Buffer>): void {
+    this.#beginTurn();
     const settle = () => {
       for (const operation of operations) {
         const caller = this.#takeCaller(operation);
