@@ -109,7 +109,7 @@ def test_repeated_put_returns_the_job_of_a_put_whose_outcome_was_unknown(tmp_pat
 
 
 def test_schedule_catches_up_with_one_job_after_an_outage(tmp_path, monkeypatch):
-    assert has_text("schedules", "a schedule puts one job for all the times that it has missed")
+    assert has_text("schedules", "it puts one job for all the times that it has missed")
     with start_site(tmp_path) as cluster:
         terminal = Terminal(tmp_path, cluster.url)
         terminal.run("raftd schedule add plain plain --every 3600 --catch-up none")
