@@ -75,6 +75,8 @@ def check_leader(run: RunRecord, process: Process, record: ProcessRecord) -> Non
     now = (raft.term, raft.tick_count, configurations[-1].entry_index)
     if record.last_majority_check != now:
         record.last_majority_check = now
+        ahead_ms = raft.log.last_time_ms - (raft.clock_ms() or 0)
+        require(ahead_ms <= 0, "I22", f"leader {node} has a time stamp ahead of its log time")
         _check_majority(run, process, record, record.leader_since[1])
         _check_reports(process, record, record.leader_since[1])
 

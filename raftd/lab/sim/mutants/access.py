@@ -91,7 +91,20 @@ def _run_of_puts_not_charged(original: Any) -> Any:
     return lambda *args: True
 
 
-@mutant("declared tubes not limited", Access, "can_keep_tube", seed=773)
+@mutant(
+    "declared tubes not limited",
+    Access,
+    "can_keep_tube",
+    focus=Focus(
+        {
+            "change users": 20,
+            "client declare": 200,
+            "client undeclare": 200,
+            "client disconnect": 60,
+        },
+        {"users": "tls", "clients": 6},
+    ),
+)
 def _declared_tubes_not_limited(original: Any) -> Any:
     return lambda *args: True
 

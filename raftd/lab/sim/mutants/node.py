@@ -140,7 +140,12 @@ def _report_index(done: Any, index: int) -> Any:
     return lambda result, at_index: done(result, max(index, at_index))
 
 
-@mutant("read at the local applied index", Reads, "confirmed", seed=12)
+@mutant(
+    "read at the local applied index",
+    Reads,
+    "confirmed",
+    focus=Focus({"client put": 200, "client read": 200}),
+)
 def _read_at_applied_index(original: Any) -> Any:
     return lambda self, state: original(
         self, msgspec.structs.replace(state, index=self._raft.log.applied_index)
@@ -279,7 +284,12 @@ def _feature_level_raised_early(original: Any) -> Any:
     return poll
 
 
-@mutant("memory limits of followers ignored", Positions, "find_memory_limit", seed=26)
+@mutant(
+    "memory limits of followers ignored",
+    Positions,
+    "find_memory_limit",
+    focus=Focus({"transfer": 2}, {"max_memory_bytes": 20_000, "nodes": 2}),
+)
 def _memory_limits_of_followers_ignored(original: Any) -> Any:
     return lambda self: c.MemoryLimit(self._node.config.max_memory_bytes, self._node.config.node)
 

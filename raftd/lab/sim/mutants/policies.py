@@ -189,7 +189,12 @@ def _temporary_tube_expires_while_its_session_exists(original: Any) -> Any:
     return property(lambda tube: bool(tube.watching or tube.reserved))
 
 
-@mutant("use of a tube does not postpone its expiration", tube_expiry, "renew", seed=20)
+@mutant(
+    "use of a tube does not postpone its expiration",
+    tube_expiry,
+    "renew",
+    focus=Focus({"session lease": 20, **SESSION_WORK}),
+)
 def _use_of_a_tube_does_not_postpone_its_expiration(original: Any) -> Any:
     return lambda machine, tubes: original(
         machine, [tube for tube in tubes if tube.lease and not tube.lease.timer_ms]
@@ -216,7 +221,9 @@ def _exact_rate_is_rounded(original: Any) -> Any:
     return consume_rate_token
 
 
-@mutant("concurrency limit ignored", Tube, "is_limited", seed=12)
+@mutant(
+    "concurrency limit ignored", Tube, "is_limited", focus=Focus(SESSION_WORK, policy="concurrency")
+)
 def _concurrency_limit_ignored(original: Any) -> Any:
     return property(lambda tube: tube.limited_until_ms != 0)
 

@@ -60,7 +60,7 @@ def _vote_reset_within_a_term(original: Any) -> Any:
     return become
 
 
-@mutant("vote without a log check", Log, "is_up_to_date", seed=4)
+@mutant("vote without a log check", Log, "is_up_to_date", focus=Focus({"fork": 8}))
 def _vote_without_a_log_check(original: Any) -> Any:
     return lambda self, index, term: True
 
@@ -96,14 +96,19 @@ def _leader_with_a_stalled_disk_stays(original: Any) -> Any:
     return property(lambda self: None)
 
 
-@mutant("time stamps from the wall clock", Leader, "append", seed=351)
+@mutant(
+    "time stamps from the wall clock",
+    Leader,
+    "append",
+    focus=Focus({"wall clock": 12, "client put": 50}),
+)
 def _time_stamps_from_the_wall_clock(original: Any) -> Any:
     def append(self: Leader, proposals: Any) -> None:
         raft = self._raft
+        # With a stamp behind the log clock, the leader would try to fire a timer forever.
+        clocks_ms = [raft.wall_ms, raft.clock_ms()]
         before, raft.clock = raft.clock, LogClock()
-        raft.clock.start_as_leader(
-            raft.term, raft.log.last_time_ms, [raft.wall_ms], [], raft.now_ms
-        )
+        raft.clock.start_as_leader(raft.term, raft.log.last_time_ms, clocks_ms, [], raft.now_ms)
         original(self, proposals)
         raft.clock = before
 
@@ -382,7 +387,15 @@ def _learner_counts(original: Any) -> Any:
     return advance
 
 
-@mutant("old and new voters counted together", Membership, "_update", seed=23)
+@mutant(
+    "old and new voters counted together",
+    Membership,
+    "_update",
+    focus=Focus(
+        {"remove": 2, "add": 2, "client put": 300},
+        {"nodes": 4, "spares": 2, "disk_us": (1_000, 100_000)},
+    ),
+)
 def _old_and_new_voters_counted_together(original: Any) -> Any:
     def update(self: Membership) -> None:
         original(self)

@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from raftd.lab.sim.mutants.focus import Focus
+from raftd.lab.sim.mutants.focus import SESSION_WORK, Focus
 from raftd.lab.sim.mutants.registry import mutant
 from raftd.server.jobs.containers.timers import Kind
 from raftd.server.jobs.machine import StateMachine
@@ -62,7 +62,12 @@ def _deadline_warnings_not_restored_from_the_snapshot(original: Any) -> Any:
     )
 
 
-@mutant("timeouts of reserves not restored from the snapshot", Loader, "_load_watching", seed=1287)
+@mutant(
+    "timeouts of reserves not restored from the snapshot",
+    Loader,
+    "_load_watching",
+    focus=Focus({"client reserve": 200, "kill": 8}, _FREQUENT_SNAPSHOTS),
+)
 def _timeouts_of_reserves_not_restored_from_the_snapshot(original: Any) -> Any:
     def load_watching(self: Loader, session: Any, piece: Any) -> None:
         original(self, session, piece)
@@ -139,7 +144,12 @@ def _session_replies_missing_from_the_snapshot(original: Any) -> Any:
     return load
 
 
-@mutant("token bucket full after loading a snapshot", Loader, "_load_policy", seed=39)
+@mutant(
+    "token bucket full after loading a snapshot",
+    Loader,
+    "_load_policy",
+    focus=Focus({**SESSION_WORK, "kill": 8}, _FREQUENT_SNAPSHOTS, policy="exact_rate"),
+)
 def _token_bucket_full_after_loading_a_snapshot(original: Any) -> Any:
     return lambda self, row: original(self, (*row[:3], 0, row[4]))
 

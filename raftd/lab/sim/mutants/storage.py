@@ -89,7 +89,12 @@ def _truncate_on_any_crc_error(original: Any) -> Any:
     return lambda self, *args, **options: None
 
 
-@mutant("one vote slot", VoteFile, "write", seed=14)
+@mutant(
+    "one vote slot",
+    VoteFile,
+    "write",
+    focus=Focus({"power loss in a write": 30, "transfer": 30}, {"sector_bytes": 64}),
+)
 def _one_vote_slot(original: Any) -> Any:
     def write(self: VoteFile, identity: Identity) -> None:
         paths, self._paths = self._paths, self._paths[:1]
@@ -130,6 +135,19 @@ def _vote_overwritten(original: Any) -> Any:
     return property(lambda self: bool(self._waiting))
 
 
+_SMALL_DISKS = Focus(
+    {"client put": 100, "client delete": 50, "small disk": 3, "disk filled in a transfer": 4},
+    {
+        "has_small_disks": True,
+        "snapshot_log_bytes": 5_000,
+        "limits": {
+            "segment_bytes": 2_000,
+            "snapshot_chunk_bytes": 4_000,
+            "resident_body_bytes": 1,
+            "body_file_bytes": 10_000,
+        },
+    },
+)
 _SNAPSHOTS = {"snapshot_log_bytes": 5_000, "limits": {"segment_bytes": 1_000}}
 
 
@@ -202,7 +220,7 @@ def _follower_ignores_room(original: Any) -> Any:
     return lambda self, *_: True
 
 
-@mutant("leader stores entries until its disk is full", Room, "admit_proposal", seed=36)
+@mutant("leader stores entries until its disk is full", Room, "admit_proposal", focus=_SMALL_DISKS)
 def _leader_ignores_room(original: Any) -> Any:
     return lambda self, *_: True
 
@@ -229,7 +247,9 @@ def _no_snapshot_for_follower(original: Any) -> Any:
     return property(lambda self: False)
 
 
-@mutant("full follower keeps outdated body files", DiskSpaceMonitor, "make_room", seed=63)
+@mutant(
+    "full follower keeps outdated body files", DiskSpaceMonitor, "make_room", focus=_SMALL_DISKS
+)
 def _outdated_files_kept(original: Any) -> Any:
     return lambda self, *_: None
 
@@ -255,7 +275,12 @@ def _leader_not_asked(original: Any) -> Any:
     return lambda self: True
 
 
-@mutant("snapshot received until the disk is full", Compaction, "_has_room_to_receive", seed=49)
+@mutant(
+    "snapshot received until the disk is full",
+    Compaction,
+    "_has_room_to_receive",
+    focus=_SMALL_DISKS,
+)
 def _transfer_ignores_room(original: Any) -> Any:
     return lambda self, *_: True
 

@@ -220,7 +220,7 @@ def _dead_job_returns_beside_its_replacement(original: Any) -> Any:
     return lambda queue, job, tube: False
 
 
-@mutant("successors put after a lost reservation", operation_table, "TRANSITIONS", seed=2)
+@mutant("successors put after a lost reservation", operation_table, "TRANSITIONS", focus=_WORKFLOWS)
 def _successors_put_after_a_lost_reservation(original: Any) -> Any:
     def delete_and_put(original: Any, queue: Queue, session: Any, step: o.DeleteAndPut) -> Any:
         last_id, reply = queue.last_id, original(queue, session, step)
