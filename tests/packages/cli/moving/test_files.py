@@ -28,7 +28,7 @@ JOBS = st.fixed_dictionaries(
     {"tube": TUBES, "body": st.binary(max_size=8) | TEXT.map(str.encode)},
     optional={
         "priority": st.sampled_from([0, 7, 2**32 - 1]),
-        "ttr": st.sampled_from([1, 90.5, 2**32 - 1]),
+        "ttr": st.sampled_from([31, 90.5, 2**32 - 1]),
         "headers": st.dictionaries(st.text(min_size=1, max_size=4), TEXT, max_size=2),
         "group": TEXT,
         "time_limit": st.sampled_from([600, 900.001]),
