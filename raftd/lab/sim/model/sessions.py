@@ -355,7 +355,7 @@ def _are_set_aside(model: Model, held: list[tuple[int, int]]) -> bool:
 def set_aside(model: Model, node: int, number: int, id: int, token: int, request_id: int) -> None:
     """Bury a job that a node has withheld, and refund the credit of its subscription."""
     job = model.jobs.get(id)
-    if job is not None and job["token"] == token and job["state"] != "buried":
+    if job and job["token"] == token and job["state"] != "buried" and job["cleanup"] != "children":
         job["buries"] += job["state"] == "reserved"
         job["ended by"] = ""
         failures.keep_error(model, job, DAMAGE_ERROR)

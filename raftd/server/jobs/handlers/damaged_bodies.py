@@ -19,8 +19,10 @@ DAMAGE_ERROR = "the body is damaged on disk, and no connected node has an intact
 def set_aside(queue: Queue, gateway: GatewayState, command: SetAside) -> None:
     """Bury the job, unless it has been reserved again, and let its subscription continue."""
     job = queue.jobs.get(command.id)
-    # The time to run can expire while the node searches for a copy.
-    if job is not None and job.token == command.token and job.state is not JobState.BURIED:
+    # The time to run can expire while the node searches for a copy. If the job is then cancelled,
+    # it waits for its children, and only the delivery for its cleanup can set it aside.
+    is_held_back = job is not None and (job.state is JobState.BURIED or job.is_waiting)
+    if job is not None and job.token == command.token and not is_held_back:
         if job.state is JobState.RESERVED:
             reservations.end_reservations(queue, [job])
             queue.edit_activity(job).buries += 1

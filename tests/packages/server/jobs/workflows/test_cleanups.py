@@ -128,6 +128,14 @@ def test_descendants_are_cancelled_alike_but_not_the_children_of_the_cleanup():
     assert queue.is_empty()
 
 
+def test_damaged_job_is_not_set_aside_while_its_children_are_cancelled():
+    queue = Journals()
+    child = queue.spawn(id := queue.add("reserved"), tube="other").child
+    queue.suspend(id)
+    queue.do(c.Perform(1, o.CancelJobs([id])), c.SetAside(1, id, queue.machine.jobs[id].token, 0))
+    assert (queue.outcome(child), queue.reserve().needs_cleanup) == ("cancelled", True)
+
+
 def test_cancelled_child_cannot_continue_in_a_sibling():
     queue = Journals()
     child = queue.spawn(id := queue.add("reserved")).child
