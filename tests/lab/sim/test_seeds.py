@@ -70,6 +70,11 @@ def test_the_newest_segment_is_not_truncated_when_its_number_has_another_digit()
     assert run_seed(608731669).violation == ""
 
 
+@pytest.mark.load
+def test_a_signal_may_lose_its_traits_in_an_older_cluster():
+    assert run_seed(528387214).violation == ""
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("seed", [1, 5])
 def test_an_altered_state_is_disputed_while_scrubs_overlap(seed):

@@ -641,6 +641,8 @@ _FIELDS_OF_LEVEL_12 = {
         (o.StartJobs, "stop_ms"),
         (o.Release, "is_unfinished"),
         (o.Fail, "until"),
+        (o.Checkpoint, "traits"),
+        (o.Signal, "traits"),
     )
 }
 
