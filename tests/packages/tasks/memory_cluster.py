@@ -217,7 +217,7 @@ class MemoryCluster:
             await self._suspend(reservation.until, reservation.until_ms)
         elif isinstance(error, DeadLetter) or self._is_last_attempt:
             reason = error.error if isinstance(error, DeadLetter) else error
-            self.outcome = str(reason)
+            self.outcome = repr(reason) if isinstance(reason, ExceptionGroup) else str(reason)
         else:
             self._failures += 1
             await asyncio.sleep(POLICY.backoff_ms[0] / 1000)
