@@ -75,6 +75,11 @@ def test_a_signal_may_lose_its_traits_in_an_older_cluster():
     assert run_seed(528387214).violation == ""
 
 
+@pytest.mark.load
+def test_an_erasure_may_remove_a_lasting_key():
+    assert run_seed(528387482).violation == ""
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("seed", [1, 5])
 def test_an_altered_state_is_disputed_while_scrubs_overlap(seed):

@@ -39,6 +39,8 @@ class SuccessionCheck:
         steps = [each for each in operations if isinstance(each, o.DeleteAndPut)]
         if len(commands) == len(steps) == 1:  # no other command can have changed the mailboxes
             self._check_inheritance(steps[0])
+        if any(isinstance(each, o.Erase) and not each.is_dry_run for each in operations):
+            self._forget_erased_keys()
         self._check_keys({step.job[0] for step in steps})
         self._mailboxes = {
             job.id: (key, mailboxes)
@@ -47,6 +49,13 @@ class SuccessionCheck:
             if (mailboxes := self._read_mailboxes(job.id))
         }
         self._last_id = machine.last_id
+
+    def _forget_erased_keys(self) -> None:
+        """An erasure removes a job together with its key. The model checks which jobs (I87)."""
+        machine = self._machine
+        for key, holder in list(self._holders.items()):
+            if holder.id not in machine.jobs and holder.id not in machine.policies.lasting.by_id:
+                del self._holders[key]
 
     def _read_mailboxes(self, id: int) -> _Mailboxes:
         journal = self._machine.workflows.journals.get(id)
