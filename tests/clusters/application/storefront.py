@@ -5,6 +5,7 @@ has the seconds between the orders of a counter, or nothing while the shop is cl
 """
 
 import asyncio
+import ctypes
 import gc
 import os
 import random
@@ -31,6 +32,9 @@ FAILURE_PAUSE_S = 0.3
 #: Seconds between full garbage collections. At this pace, Python would keep the reference cycles
 #: of Celery's results for hours, which looks like a leak.
 COLLECTION_S = 30
+#: glibc's option for the number of arenas. With an arena for each thread, malloc keeps ever more
+#: free memory, which looks like a leak too.
+M_ARENA_MAX = -8
 FILE_BYTES = 20_000
 #: The outcome of an order whose result the cluster no longer has, and says so.
 GONE = "gone"
@@ -309,8 +313,11 @@ def main():
 
 
 if __name__ == "__main__":
+    libc = ctypes.CDLL(None)
+    libc.mallopt(M_ARENA_MAX, 1)
     main()
     with suppress(KeyboardInterrupt):
         while True:  # executors accept no work once the main thread has ended
             time.sleep(COLLECTION_S)
             gc.collect()
+            libc.malloc_trim(0)
