@@ -119,6 +119,19 @@ test("branches that share a name are rejected only if their order can change", a
   }
 });
 
+test("a timer that is overdue after a stall gets no negative delay", async () => {
+  const delays = [];
+  const cluster = new MemoryCluster(async (job) => {
+    const [{ setTimeout }, { now }] = [globalThis, performance];
+    let stalls = 0;
+    performance.now = () => now() + 30 * stalls++;
+    globalThis.setTimeout = (call, delayMs) => delays.push(delayMs) && setTimeout(call, delayMs);
+    await job.waitFor("approval");
+  });
+  await cluster.run([]);
+  assert.equal(Math.min(...delays), 0);
+});
+
 test("a clean-up and new steps wait for a slow branch", async () => {
   const cluster = new MemoryCluster((job) => {
     const use = async (name, loadMs, waitMs) => {

@@ -314,7 +314,7 @@ export class Runner implements Performer {
   }
 
   #scheduleAt(time: number): void {
-    const delayMs = Math.min(Math.ceil(time - performance.now()), MAX_TIMER_MS);
+    const delayMs = Math.min(Math.max(0, Math.ceil(time - performance.now())), MAX_TIMER_MS);
     if (time !== Infinity) this.#timer = setTimeout(() => this.#schedule(), delayMs);
   }
 
