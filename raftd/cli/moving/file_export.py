@@ -122,6 +122,12 @@ def _blocks_group(job: JobInfo, policy: PolicyDocument) -> bool:
     return _is_retry(job) and bool(job.group and policy.ordered)
 
 
+def _has_joined_late(job: JobInfo, policy: PolicyDocument) -> bool:
+    """Return whether a job can be behind newer jobs of its group. A node reports no position."""
+    was_held_back = job.delay or job.kicks or job.children
+    return bool(policy.ordered and job.waits_for == "group" and was_held_back)
+
+
 def _to_line(job: JobInfo, steps: dict[str, bytes], policy: PolicyDocument) -> JobLine:
     line = JobLine(job.tube, job.priority, job.ttr, base64=job.body, traits=job.traits)
     line.group, line.headers = job.group, job.headers or line.headers
@@ -161,6 +167,9 @@ def _find_losses(job: JobInfo, steps: dict[str, bytes], policy: PolicyDocument) 
             _is_retry(job)
             and (steps or _blocks_group(job, policy))
             and not (job.awaits or children)
+        ),
+        "joined an ordered group late, but exported in the order of its put": (
+            _has_joined_late(job, policy)
         ),
         "waiting for other jobs, and exported as buried": _is_waiting(job),
         "the link to the parent is not exported": job.parent,

@@ -140,6 +140,18 @@ def test_a_retry_stays_first_in_its_ordered_group(raftd, queue):
     assert queue.reserve("mail").text == "paid"
 
 
+def test_export_reports_jobs_that_have_joined_their_ordered_group_late(raftd, queue):
+    queue.set_policy("mail", {"ordered": True, "on_dead": "continue"})
+    kicked = queue.put("mail", "kicked", group="a")
+    queue.reserve("mail").bury()
+    queue.put_many("mail", ["first", "second"], group="a")
+    queue.put("mail", "delayed", group="a", delay=0.01)
+    queue.put("clock", "due after the delayed job", delay=0.01)
+    queue.reserve("clock").delete()
+    queue.kick_job(kicked)
+    assert "2 jobs: joined an ordered group late" in raftd("export --out jobs.jsonl").stderr
+
+
 def test_export_reports_losses_and_selects_tubes(raftd, queue):
     queue.put_unique("mail", "unique", "key")
     queue.put("other", "not selected")
