@@ -143,9 +143,12 @@ class Release:
 
     def lose_machine(self):
         (pod, machine), voters = self._choose_pod(), self.namespace.wait_for_voters(3)
+        # If the machine has a DNS server, most lookups fail until Kubernetes has noticed the loss.
+        has_dns = machine in self.run("kubectl get pods --namespace kube-system --output wide")
+        command = "raftd member list" + " --timeout 120" * has_dns
         self.namespace.cluster("stop", machine[-1])
         # The Service still sends a third of the connections to the lost pod.
-        self.run("kubectl exec producer -- sh -ec 'for n in $(seq 10); do raftd member list; done'")
+        self.run(f"kubectl exec producer -- sh -ec 'for n in $(seq 10); do {command}; done'")
         self.run(f"kubectl wait node {machine} --for condition=Ready=Unknown --timeout 3m")
         self._replace_volume(pod, voters)
         self.namespace.cluster("start", machine[-1])
